@@ -205,6 +205,14 @@ impl Cluster {
                     cluster.input(node, [input.clone()])
                 })
             }
+            "remove" => {
+                let [leader, gone] = words[..] else {
+                    return Err("remove takes the leader, and the voter that is gone".to_owned());
+                };
+                let gone = peer(number(gone)?);
+                self.ledger.removes(gone);
+                self.input(number(leader)?, [Input::Remove(gone)])
+            }
             "answer" => self.each(&words, Self::answers),
             "decider" => self.command_decider(&words),
             "surroundings" => self.surroundings(&words),

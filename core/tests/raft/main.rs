@@ -118,6 +118,7 @@ scripts! {
         a_group_of_one_waits_for_learners_that_keep_up
         a_removed_voter_is_not_the_only_one_to_know
         a_silent_voter_of_three_is_replaced_by_one_learner
+        a_voter_that_is_back_before_its_removal_stays
         a_voter_that_lost_its_state_goes_at_once
         late_news_of_an_incarnation_removes_nobody
         two_in_a_crash_loop_do_not_vote

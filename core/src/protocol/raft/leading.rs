@@ -113,6 +113,8 @@ pub(in crate::protocol) struct Leading {
     pub(in crate::protocol) replaced: BTreeSet<Member>,
     /// The voters that asked to vote no longer.
     pub(in crate::protocol) leavers: BTreeSet<Member>,
+    /// Those of the leavers that have not asked themselves: an operator has taken them for gone.
+    pub(in crate::protocol) taken_for_gone: BTreeSet<Member>,
     pub(in crate::protocol) term: Term,
 }
 
@@ -141,6 +143,7 @@ impl Leading {
             announced: BTreeSet::new(),
             replaced: BTreeSet::new(),
             leavers: BTreeSet::new(),
+            taken_for_gone: BTreeSet::new(),
             term,
         }
     }

@@ -87,6 +87,7 @@ impl Raft {
 
     /// Proposes the change of voters that is called for, if any is.
     fn go_on_changing(&mut self, ctx: &mut Context, now: Instant) {
+        self.keep_those_that_are_back(ctx, now);
         match self.change_called_for(ctx, now, true) {
             Some(Change::Add(members)) if !self.are_announced(now, &members) => {}
             Some(Change::Replace { by, .. }) if !self.are_announced(now, &[by]) => {}
@@ -557,6 +558,7 @@ impl Raft {
         };
         if is_voter {
             leading.leavers.insert(from);
+            leading.taken_for_gone.remove(&from);
             return;
         }
         // It says the same of itself, but that may come later.
@@ -571,7 +573,31 @@ impl Raft {
         let silent = self.silent_voters(ctx, now);
         if let Some(leading) = self.leading_mut() {
             let gone = silent.into_iter().filter(|voter| voter.peer == peer);
-            leading.leavers.extend(gone);
+            leading
+                .taken_for_gone
+                .extend(gone.filter(|voter| leading.leavers.insert(*voter)));
+        }
+    }
+
+    /// A voter that was taken for gone, and is heard again before it could be removed, stays as well. Else another voter might be demoted
+    /// to make way for its removal, and one of three be left.
+    fn keep_those_that_are_back(&mut self, ctx: &Context, now: Instant) {
+        if self
+            .leading()
+            .is_none_or(|leading| leading.taken_for_gone.is_empty())
+        {
+            return;
+        }
+        let silent = self.silent_voters(ctx, now);
+        if let Some(leading) = self.leading_mut() {
+            leading.taken_for_gone.retain(|voter| {
+                let is_gone = silent.contains(voter);
+                if !is_gone {
+                    leading.leavers.remove(voter);
+                    leading.replaced.remove(voter);
+                }
+                is_gone
+            });
         }
     }
 
