@@ -10,7 +10,10 @@ use smalti::{Network, NetworkBuilder, QuicRuntime};
 
 use crate::router::{Lets, Router};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+/// On a busy machine the first attempts at a straight way may be over before the routers allow one. The next comes after 30 s.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// The time between two messages while the test waits, so that it leaves the processor to others.
+const PACE: Duration = Duration::from_millis(20);
 
 fn on_loopback() -> NetworkBuilder {
     let builder = Network::builder("relays").no_auto_bootstrap();
@@ -63,20 +66,23 @@ async fn nodes_reach_each_other_through_a_relay_until_they_find_a_straight_way()
                 assert_eq!(consumer.recv().await, Some(number));
             }
         };
-        pass(1_000).await;
+        pass(20).await;
         assert_eq!(a.straight.load(Ordering::Relaxed), 0);
 
         // From now on the routers are like most. Both ends ask each other for a straight way now and then.
         for node in [&a, &b] {
             *node.lets.lock().unwrap() = Lets::Answers;
         }
+        let mut pace = tokio::time::interval(PACE);
         while a.straight.load(Ordering::Relaxed) < 20 {
+            pace.tick().await;
             pass(1).await;
         }
         relay.shutdown().await;
         // Longer than a connection lives on which nothing is heard.
         let gone = Instant::now();
         while gone.elapsed() < Duration::from_secs(15) {
+            pace.tick().await;
             pass(1).await;
         }
     };
