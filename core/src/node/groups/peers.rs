@@ -33,7 +33,7 @@ mod tests {
     use crate::id::{Incarnation, NetworkId, SecretKey, Tag};
     use crate::protocol::Machine;
     use crate::protocol::discovery::{
-        Command, Config, Discovery, GroupInfo, Identity, Input, LocalChange, RequestId,
+        Command, Config, Discovery, GroupInfo, Identity, Input, LocalChange, RequestId, Selection,
     };
     use crate::time::{Duration, Instant, WallTime};
 
@@ -119,6 +119,37 @@ mod tests {
         peer.changes(LocalChange::RemoveTags(vec![Tag::from("t")]));
         node.hears(&peer);
         assert_eq!(watch.changes(&node), [], "it is in no group");
+    }
+
+    #[test]
+    fn members_are_selected_by_reading_what_has_changed() {
+        let mut node = Node::new("node");
+        node.changes(set("g"));
+        let mut peers: Vec<Node> = (0..40)
+            .map(|number| Node::new(&format!("peer {number}")))
+            .collect();
+        let is_member = |entry: &PeerEntry| !entry.groups().is_empty();
+        let mut members = Selection::default();
+        for step in 0..160 {
+            let peer = &mut peers[step % 40];
+            match step % 3 {
+                0 => peer.changes(LocalChange::RemoveGroup(GroupId::from("g"))),
+                1 if step >= 120 => peer.asked(Command::Leave),
+                _ => peer.changes(set("g")),
+            }
+            node.hears(peer);
+            let catalog = node.machine.catalog();
+            members.update(catalog, |entry| {
+                assert_eq!(*entry.id(), peer.id(), "no other entry has changed");
+                is_member(entry)
+            });
+            assert!(
+                members
+                    .peers()
+                    .eq(catalog.peers().filter(|entry| is_member(entry)))
+            );
+        }
+        assert_eq!(members.peers().count(), 13);
     }
 
     #[test]

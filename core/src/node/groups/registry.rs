@@ -27,7 +27,7 @@ use crate::node::tickets::Gates;
 use crate::node::watched::Watched;
 use crate::protocol::bonds;
 use crate::protocol::consensus::{Generation, Position};
-use crate::protocol::discovery::{BootstrapPeer, Catalog, GroupInfo, LocalChange};
+use crate::protocol::discovery::{BootstrapPeer, Catalog, GroupInfo, LocalChange, Selection};
 use crate::runtime::Nearby;
 use crate::time::Duration;
 use crate::watch;
@@ -344,8 +344,9 @@ impl Groups {
     async fn look_around(self) {
         let mut watch = self.0.discovery.catalog_watch();
         let mut first = self.0.deciders.first();
+        let mut fellows = Selection::default();
         loop {
-            self.tell(&watch.current());
+            self.tell(&watch.current(), &mut fellows);
             crate::select! {
                 () = first.turned() => {},
                 // Fails only where the node shuts down.
@@ -355,7 +356,8 @@ impl Groups {
         }
     }
 
-    fn tell(&self, catalog: &Catalog) {
+    /// `fellows` are the peers that share a group with this node.
+    fn tell(&self, catalog: &Catalog, fellows: &mut Selection) {
         let bootstrap = self.0.bootstrap.iter();
         let awaits_bootstrap = bootstrap
             .filter(|peer| **peer != Some(self.0.local))
@@ -365,9 +367,22 @@ impl Groups {
             })
             || self.0.deciders.is_searching();
         let mut members = self.members();
+        // A group that was just joined must hear of all its members at once, or it may be created a second time.
+        if members
+            .values()
+            .any(|membership| membership.known.is_none())
+        {
+            *fellows = Selection::default();
+        }
+        fellows.update(catalog, |entry| {
+            entry
+                .groups()
+                .keys()
+                .any(|group| members.contains_key(group))
+        });
         let mut found: BTreeMap<GroupId, Surroundings> = BTreeMap::new();
         // A peer in the catalog is in few groups; this node may be in many.
-        for entry in catalog.peers() {
+        for entry in fellows.peers() {
             for (group, info) in entry.groups() {
                 if members.contains_key(group) {
                     let surroundings = found.entry(*group).or_default();

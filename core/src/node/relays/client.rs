@@ -11,7 +11,7 @@ use crate::id::PeerId;
 use crate::node::connections::{Connections, Detour};
 use crate::node::discovery::Discovery;
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{Catalog, LocalChange};
+use crate::protocol::discovery::{Catalog, LocalChange, Selection};
 use crate::runtime::{Endpoint, Way, is_made_up};
 use crate::time::Duration;
 
@@ -81,8 +81,13 @@ impl Relays {
         // Those that did not answer, or have ended the link. They may stay in the catalog for minutes.
         let mut lost = BTreeSet::new();
         let mut seen: BTreeMap<PeerId, SocketAddr> = BTreeMap::new();
+        let mut relays = Selection::default();
         loop {
-            let found = self.found(&watch.current(), &kept, &lost);
+            let catalog = watch.current();
+            relays.update(&catalog, |entry| {
+                Reachable::of(entry).relays && self.mode.allows(entry.id())
+            });
+            let found = self.found(&catalog, &relays, &kept, &lost);
             kept.retain(|relay, task| {
                 let stays = found.contains(relay);
                 if !stays {
@@ -126,14 +131,11 @@ impl Relays {
     fn found(
         &self,
         catalog: &Catalog,
+        relays: &Selection,
         kept: &BTreeMap<PeerId, Tasks>,
         lost: &BTreeSet<PeerId>,
     ) -> BTreeSet<PeerId> {
-        let relays = catalog.peers().filter(|entry| Reachable::of(entry).relays);
-        let mut relays: Vec<PeerId> = relays
-            .map(|entry| *entry.id())
-            .filter(|relay| self.mode.allows(relay))
-            .collect();
+        let mut relays: Vec<PeerId> = relays.peers().map(|entry| *entry.id()).collect();
         let distance = |relay: &PeerId| catalog.rtt(relay).map(|rtt| rtt.as_millis() / 10);
         // Of those that are as near, others take others.
         let own = self.discovery.local_id();

@@ -164,6 +164,11 @@ impl Catalog {
         touched
     }
 
+    /// Whether `peer` is the node that has this catalog.
+    pub(super) fn is_local(&self, peer: &PeerId) -> bool {
+        self.local.as_ref() == Some(peer)
+    }
+
     fn is_visible(&self, entry: &VerifiedEntry) -> bool {
         entry.status == Status::Alive && !self.is_far(&entry.id)
     }

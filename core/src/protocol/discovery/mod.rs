@@ -20,6 +20,7 @@ mod peer_addr;
 mod range;
 mod records;
 mod rtt;
+mod selection;
 mod sync;
 
 pub use bootstrap_peer::BootstrapPeer;
@@ -42,6 +43,7 @@ pub use messages::{
 };
 pub use peer_addr::{ADDRESSES_MAX, ParsePeerAddrError, PeerAddr};
 pub use range::{Fingerprint, Range};
+pub(crate) use selection::Selection;
 
 #[cfg(test)]
 mod tests;

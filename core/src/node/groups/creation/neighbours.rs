@@ -11,6 +11,8 @@
 //!
 //! A node that was killed keeps its place until the catalogs forget it, after 300 s: it may as well be cut off, and go on deciding for others. New groups wait for it meanwhile.
 
+use std::collections::BTreeSet;
+
 use super::EXTENSION;
 use crate::id::PeerId;
 use crate::node::discovery::Discovery;
@@ -47,14 +49,30 @@ fn rank(entry: &PeerEntry) -> Option<(bool, u64, PeerId)> {
     Some((follows, entry.version().run, *entry.id()))
 }
 
-/// At whom the node of `me` points.
-fn first(me: &PeerEntry, catalog: &Catalog) -> Option<PeerAddr> {
-    let ranked = catalog
-        .peers()
-        .filter_map(|entry| Some((rank(entry)?, entry)));
-    let (rank_of_first, entry) = ranked.min_by_key(|(rank, _)| *rank)?;
-    let is_me = rank(me).is_some_and(|own| own <= rank_of_first);
-    (!is_me).then(|| PeerAddr::new(*entry.id(), entry.addresses().iter().copied()))
+/// The [ranks](rank) of all nodes in a catalog. All nodes of a large network may have one, so that only those are read that have changed.
+#[derive(Default)]
+struct Ranking {
+    catalog: Catalog,
+    ranks: BTreeSet<(bool, u64, PeerId)>,
+}
+
+impl Ranking {
+    fn update(&mut self, catalog: Catalog) {
+        for peer in catalog.touched_since(&self.catalog) {
+            if let Some(former) = self.catalog.get(&peer).and_then(rank) {
+                self.ranks.remove(&former);
+            }
+            self.ranks.extend(catalog.get(&peer).and_then(rank));
+        }
+        self.catalog = catalog;
+    }
+
+    /// The peer that the node of `me` points at.
+    fn first(&self, me: &PeerEntry) -> Option<&PeerEntry> {
+        let first @ (.., peer) = self.ranks.iter().find(|(.., peer)| peer != me.id())?;
+        let is_me = rank(me).is_some_and(|own| own <= *first);
+        self.catalog.get(peer).filter(|_| !is_me)
+    }
 }
 
 impl Searcher {
@@ -94,11 +112,15 @@ impl Searcher {
             }
         }
         let mut catalog = self.discovery.catalog_watch();
+        let mut ranking = Ranking::default();
         let mut pointed_at = None;
         loop {
-            let at = first(&self.discovery.me(), &catalog.current());
-            let id = at.as_ref().map(|peer| peer.id);
+            ranking.update(catalog.current());
+            let first = ranking.first(&self.discovery.me());
+            let id = first.map(|entry| *entry.id());
             if pointed_at != Some(id) {
+                let at = first
+                    .map(|entry| PeerAddr::new(*entry.id(), entry.addresses().iter().copied()));
                 let turned_at = pointed_at.is_some().then(|| runtime.now());
                 tracing::debug!(
                     peer = id.map(|id| id.short()),
