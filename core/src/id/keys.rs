@@ -1,5 +1,6 @@
 //! Node identities: Ed25519 keys (RFC 8032).
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use ed25519_dalek::{Signer, SigningKey, VerifyingKey};
@@ -13,8 +14,22 @@ use super::{Digest, hex};
 /// Names a node: its Ed25519 public key, which it proves to hold in every TLS handshake.
 ///
 /// Written as 64 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PeerId([u8; 32]);
+
+impl Ord for PeerId {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        super::compare(&self.0, &other.0)
+    }
+}
+
+impl PartialOrd for PeerId {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl PeerId {
     /// The peer with this public key. Whether the bytes are a key shows when something is verified.

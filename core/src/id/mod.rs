@@ -22,6 +22,14 @@ pub use incarnation::Incarnation;
 pub use keys::{InvalidSignature, PeerId, SecretKey, Signature};
 pub use remembered::remember_signatures;
 
+/// The order of two ids, which is that of their bytes. Ids are the keys of most maps, and two numbers compare faster than `memcmp` is called.
+#[inline]
+fn compare(one: &[u8; 32], other: &[u8; 32]) -> Ordering {
+    let half = |bytes: &[u8; 32], half: usize| u128::from_be_bytes(bytes.as_chunks().0[half]);
+    let first = half(one, 0).cmp(&half(other, 0));
+    first.then_with(|| half(one, 1).cmp(&half(other, 1)))
+}
+
 /// A BLAKE3 digest: what equal contents have in common.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest([u8; 32]);
@@ -271,7 +279,7 @@ impl<K> PartialOrd for Id<K> {
 
 impl<K> Ord for Id<K> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.bytes.cmp(&other.bytes)
+        compare(&self.bytes, &other.bytes)
     }
 }
 
@@ -349,6 +357,20 @@ mod tests {
     use super::*;
 
     const HEX: &str = "00000000000000000000000000000000000000000000000000000000000000ff";
+
+    #[test]
+    fn ids_are_in_the_order_of_their_bytes() {
+        let with =
+            |place: usize, byte| std::array::from_fn(|at| if at == place { byte } else { 1 });
+        let ids: Vec<[u8; 32]> = (0..32)
+            .flat_map(|at| [with(at, 0), with(at, 255)])
+            .collect();
+        for one in &ids {
+            for other in &ids {
+                assert_eq!(compare(one, other), one.cmp(other));
+            }
+        }
+    }
 
     #[test]
     fn compile_time_and_run_time_names_agree() {

@@ -3,6 +3,7 @@
 use tokio::sync::mpsc;
 
 use super::tasks::Tasks;
+use super::timer::Timer;
 use crate::protocol::Machine;
 use crate::time::Instant;
 
@@ -63,6 +64,7 @@ pub(crate) async fn drive<H: Host>(
     mut events: impl Events<H::Event>,
 ) {
     let mut batch = Vec::with_capacity(EVENTS_PER_TURN_MAX);
+    let mut timer = Timer::new(tasks.runtime().clone());
     loop {
         drain(&mut machine, &mut host, tasks.runtime().now());
         if host.end_turn(&machine).is_break() {
@@ -70,7 +72,7 @@ pub(crate) async fn drive<H: Host>(
         }
         let deadline = machine.poll_timeout();
         crate::select! {
-            reason = sleep(tasks, deadline) => {
+            reason = timer.until(deadline) => {
                 tracing::trace!(reason, "timer");
                 let now = tasks.runtime().now();
                 handle_due(&mut machine, &mut host, now);
@@ -109,15 +111,5 @@ fn drain<H: Host>(machine: &mut H::Machine, host: &mut H, now: Instant) {
             return;
         };
         machine.handle(now, input);
-    }
-}
-
-async fn sleep(tasks: &Tasks, deadline: Option<(Instant, &'static str)>) -> &'static str {
-    match deadline {
-        Some((deadline, reason)) => {
-            tasks.runtime().sleep_until(deadline, reason).await;
-            reason
-        }
-        None => std::future::pending().await,
     }
 }

@@ -26,6 +26,7 @@ pub mod streams;
 mod tasks;
 mod text_file;
 pub mod tickets;
+mod timer;
 mod watched;
 
 pub use builder::NetworkBuilder;

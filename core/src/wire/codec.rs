@@ -1,6 +1,6 @@
 //! Values to bytes and back.
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -153,7 +153,8 @@ impl Flavor for Appender<'_> {
 
     #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.put_u8(byte);
+        // `put_u8` is not inlined, and calls `memcpy` for the one byte.
+        self.0.extend_from_slice(&[byte]);
         Ok(())
     }
 

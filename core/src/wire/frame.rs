@@ -180,6 +180,8 @@ impl FrameBuffer {
                 self.drop_empty_front();
                 return taken;
             }
+            // All of it has arrived. A buffer that grew part by part would copy it twice.
+            gathered.reserve(missing);
             let part = missing.min(first.len());
             gathered.extend_from_slice(&first[..part]);
             first.advance(part);

@@ -22,6 +22,7 @@ use crate::node::discovery::{CatalogWatch, Discovery};
 use crate::node::link::Link;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{self, Decisions, Gate};
+use crate::node::timer::Timer;
 use crate::protocol::Machine;
 use crate::protocol::bonds::{
     self, BondInfo, Bonds, Event, GROUPS_EXPORTER_LABEL, HEARD_SINCE, Input, LinkId, Output,
@@ -353,7 +354,7 @@ impl Switchboard {
 
     /// Lets happen what is due.
     async fn keep_time(self) {
-        let runtime = self.0.tasks.runtime();
+        let mut timer = Timer::new(self.0.tasks.runtime().clone());
         loop {
             let deadline = {
                 let mut state = self.lock();
@@ -361,15 +362,9 @@ impl Switchboard {
                 state.wakes_at = due_at.map_or(Instant::FAR_FUTURE, |(at, _)| at);
                 due_at
             };
-            let sleep = async {
-                match deadline {
-                    Some((at, reason)) => runtime.sleep_until(at, reason).await,
-                    None => std::future::pending().await,
-                }
-            };
             crate::select! {
                 () = self.0.earlier.notified() => (),
-                () = sleep => self.turn().handle_timeout(),
+                _ = timer.until(deadline) => self.turn().handle_timeout(),
             }
         }
     }

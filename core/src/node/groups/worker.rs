@@ -3,6 +3,7 @@
 mod members;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::BytesMut;
@@ -28,6 +29,7 @@ use crate::node::metrics::{GroupMeter, Leader};
 use crate::node::store::GroupStore;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;
+use crate::node::timer::Timer;
 use crate::node::watched::Watched;
 use crate::protocol::consensus::{
     self, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Role, Version,
@@ -177,6 +179,8 @@ impl Worker {
     /// Runs the group until it ends on this node.
     pub(super) async fn run(mut self) -> Ended {
         let mut batch = Vec::new();
+        let mut timer = Timer::new(self.parts.tasks.runtime().clone());
+        let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
         loop {
             self.end_turn();
             if let Some(why) = self.why_ended() {
@@ -186,8 +190,8 @@ impl Worker {
             let parts = &mut self.parts;
             let is_open = self.closing == Closing::No;
             crate::select! {
-                () = cancelled(&parts.closing, is_open) => self.go_away(),
-                () = sleep(&parts.tasks, deadline) => self.due(),
+                () = only_if(is_open, closing.as_mut()) => self.go_away(),
+                _ = timer.until(deadline) => self.due(),
                 taken = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
                     // The handles' and the bonds' senders are gone only after `closing` was
                     // cancelled.
@@ -780,18 +784,11 @@ impl Drop for Worker {
     }
 }
 
-/// Completes when `token` is cancelled, where that still matters.
-async fn cancelled(token: &CancellationToken, matters: bool) {
+/// Completes with `future`, where that still matters.
+async fn only_if(matters: bool, future: impl Future<Output = ()>) {
     if matters {
-        token.cancelled().await;
+        future.await;
     } else {
         std::future::pending::<()>().await;
-    }
-}
-
-async fn sleep(tasks: &Tasks, deadline: Option<(Instant, &'static str)>) {
-    match deadline {
-        Some((deadline, reason)) => tasks.runtime().sleep_until(deadline, reason).await,
-        None => std::future::pending().await,
     }
 }

@@ -159,6 +159,10 @@ impl Group {
 
     /// Tells the decider where the node stands, where that has changed.
     pub(super) fn state_to_decider(&mut self) {
+        if self.votes_as_stated() {
+            debug_assert_eq!(self.statement().as_ref(), self.creating.stated.as_deref());
+            return;
+        }
         let statement = self.statement().map(Box::new);
         if statement != self.creating.stated {
             self.creating.stated.clone_from(&statement);
@@ -170,18 +174,62 @@ impl Group {
         }
     }
 
-    fn statement(&self) -> Option<Statement> {
-        if self.config.creation != CreationRule::Decider {
-            return None;
-        }
+    /// Whether this member is a voter among voters that do not change, and has stated just that. So it is in nearly every turn, which then
+    /// allocates no statement.
+    fn votes_as_stated(&self) -> bool {
+        let Some(Statement {
+            incarnation,
+            over,
+            storage: _,
+            standing: Standing::Voter(report),
+        }) = self.creating.stated.as_deref()
+        else {
+            return false;
+        };
+        let Report {
+            generation,
+            continues,
+            charter,
+            term,
+            is_leader,
+            voters,
+        } = &**report;
+        let (log, leading) = (self.raft.log(), self.raft.leading());
+        matches!(self.stage, Stage::Member)
+            && self.raft.is_voter()
+            && *incarnation == self.raft.me().incarnation
+            && over.iter().copied().eq(self.former_incarnations())
+            && Some(*generation) == self.raft.generation()
+            && continues.iter().copied().eq(self.standing.ancestors())
+            && charter.as_deref() == log.charter()
+            && *term == self.raft.term()
+            && *is_leader == leading.is_some()
+            && leading.is_none_or(|leading| leading.to_announce.is_empty())
+            && std::ptr::eq(
+                log.configuration(),
+                log.configuration_as_of(self.raft.commit()),
+            )
+            && voters.iter().eq(&log.configuration().voters)
+    }
+
+    /// The earlier incarnations of this node that the decider lists as voters.
+    fn former_incarnations(&self) -> impl Iterator<Item = Incarnation> {
         let me = self.raft.me();
         let listed = match &self.creating.verdict {
             Some(Verdict::Created(created)) => Some(&created.voters),
             _ => None,
         };
-        let former = listed.into_iter().flatten();
-        let former = former.filter(|member| member.peer == me.peer && **member != me);
-        let over: BTreeSet<Incarnation> = former.map(|member| member.incarnation).collect();
+        let listed = listed.into_iter().flatten();
+        let former = listed.filter(move |member| member.peer == me.peer && **member != me);
+        former.map(|member| member.incarnation)
+    }
+
+    fn statement(&self) -> Option<Statement> {
+        if self.config.creation != CreationRule::Decider {
+            return None;
+        }
+        let me = self.raft.me();
+        let over: BTreeSet<Incarnation> = self.former_incarnations().collect();
         let may_vote = self.raft.may_write() && !self.raft.is_observer();
         let keeps = self.certificates.are_of(self.raft.generation());
         let standing = match (&self.stage, self.raft.generation()) {

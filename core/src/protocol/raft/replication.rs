@@ -142,8 +142,8 @@ impl Raft {
             _ => false,
         };
         let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
-        let missed_at = self.majority_missed_at().filter(|at| is_due && *at > now);
         is_due.then(|| {
+            let missed_at = self.majority_missed_at().filter(|at| *at > now);
             let next = now + ctx.jittered(interval, jitter);
             missed_at.map_or(next, |at| next.min(at))
         })

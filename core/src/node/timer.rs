@@ -1,0 +1,105 @@
+//! The timer of a task whose deadline moves with every message.
+
+use std::sync::Arc;
+
+use crate::runtime::{BoxFuture, Clock};
+use crate::time::Instant;
+
+/// Waits for deadlines, and sets the runtime's timer only where one is earlier than the time that it is set for.
+///
+/// Most messages put a deadline off. To set a timer for each takes an allocation and a lock, and may wake the thread that keeps the time.
+pub(crate) struct Timer {
+    clock: Arc<dyn Clock>,
+    set: Option<(Instant, BoxFuture<'static, ()>)>,
+}
+
+impl Timer {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, set: None }
+    }
+
+    /// Completes at the deadline, and gives its reason; never, where there is none. Cancellation safe.
+    pub(crate) async fn until(
+        &mut self,
+        deadline: Option<(Instant, &'static str)>,
+    ) -> &'static str {
+        let Some((deadline, reason)) = deadline else {
+            self.set = None;
+            return std::future::pending().await;
+        };
+        loop {
+            self.set.take_if(|(set_for, _)| deadline < *set_for);
+            let set = || (deadline, self.clock.sleep_until(deadline, reason));
+            let (set_for, sleep) = self.set.get_or_insert_with(set);
+            sleep.await;
+            let is_due = *set_for == deadline;
+            self.set = None;
+            if is_due {
+                return reason;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+    use crate::time::WallTime;
+
+    /// A clock that is set by hand, and counts its timers.
+    #[derive(Default)]
+    struct ByHand {
+        now: Arc<AtomicU64>,
+        timers: AtomicU64,
+    }
+
+    impl Clock for ByHand {
+        fn now(&self) -> Instant {
+            Instant::from_nanos(self.now.load(Relaxed))
+        }
+
+        fn wall(&self) -> WallTime {
+            WallTime::from_micros(0)
+        }
+
+        fn sleep_until(&self, deadline: Instant, _: &'static str) -> BoxFuture<'static, ()> {
+            self.timers.fetch_add(1, Relaxed);
+            let now = self.now.clone();
+            Box::pin(poll_fn(move |_| {
+                match deadline.as_nanos() <= now.load(Relaxed) {
+                    true => Poll::Ready(()),
+                    false => Poll::Pending,
+                }
+            }))
+        }
+    }
+
+    #[test]
+    fn a_deadline_that_moves_is_kept_with_few_timers() {
+        let clock = Arc::new(ByHand::default());
+        let mut timer = Timer::new(clock.clone());
+        for (now, deadline, is_due, timers) in [
+            (0, Some(10), false, 1),
+            (5, Some(15), false, 1),
+            (9, Some(19), false, 1),
+            (10, Some(19), false, 2),
+            (11, Some(12), false, 3),
+            (12, Some(12), true, 3),
+            (13, Some(20), false, 4),
+            (30, Some(25), true, 5),
+            (30, Some(40), false, 6),
+            (50, None, false, 6),
+        ] {
+            clock.now.store(now, Relaxed);
+            let until = pin!(timer.until(deadline.map(|at| (Instant::from_nanos(at), "test"))));
+            let polled = until.poll(&mut Context::from_waker(Waker::noop()));
+            let seen = (polled.is_ready(), clock.timers.load(Relaxed));
+            assert_eq!(seen, (is_due, timers), "at {now}");
+        }
+    }
+}
