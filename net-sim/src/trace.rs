@@ -25,7 +25,7 @@ pub enum EventKind {
     Start = 1,
     /// Something reached a node: a message, a reply, a request.
     Input = 2,
-    /// A node's deadline came.
+    /// A node's timer went off. The deadline that it was set for may have been put off since.
     Timer = 3,
     /// A fault began or ended.
     Fault = 4,
@@ -188,10 +188,12 @@ impl Hasher for TraceHasher {
         self.write_u64(u64::from(value));
     }
 
+    #[inline]
     fn write_u32(&mut self, value: u32) {
         self.write_u64(u64::from(value));
     }
 
+    #[inline]
     fn write_u64(&mut self, value: u64) {
         self.0 = mix(self.0, value);
     }
@@ -218,6 +220,7 @@ pub fn digest<T: std::hash::Hash + ?Sized>(value: &T) -> u64 {
 }
 
 /// One step of the hash: a multiplication to 128 bits, folded (as in wyhash).
+#[inline]
 fn mix(state: u64, word: u64) -> u64 {
     // Odd constants with about as many ones as zeros: the fractions of the golden ratio and of pi.
     let product = u128::from(state ^ word ^ 0x243f_6a88_85a3_08d3)

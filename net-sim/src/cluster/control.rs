@@ -316,6 +316,13 @@ impl Control {
         self.0.lock().host(node).disk.lost_writes()
     }
 
+    /// How many bytes the host has sent in packets, over all of its lives. Lost packets count; the headers of UDP and IP do not.
+    #[must_use]
+    pub fn bytes_sent(&self, host: &str) -> u64 {
+        let node = self.node(host);
+        self.0.lock().host(node).bytes_sent
+    }
+
     /// Writes `text` into the trace.
     pub fn note(&self, text: &str) {
         let mut state = self.0.lock();

@@ -202,14 +202,13 @@ impl<'a> Running<'a> {
             asked.iter().for_each(|fault| self.strike(fault));
         }
 
-        let running = self.still_running();
-        if running.is_empty() && (self.anything_is_awaited() || self.time_is_over(now)) {
+        if !self.anything_runs() && (self.anything_is_awaited() || self.time_is_over(now)) {
             return Ok(true);
         }
         if self.time_is_over(now) {
             return Err(Cause::Timeout {
                 limit: self.simulation.duration,
-                running,
+                running: self.still_running(),
             });
         }
         let step = self.time_to_next_fault(now).min(self.stride);
@@ -235,6 +234,11 @@ impl<'a> Running<'a> {
 
     fn anything_is_awaited(&self) -> bool {
         self.simulation.script.is_some() || self.simulation.hosts.iter().any(|host| host.awaited)
+    }
+
+    fn anything_runs(&self) -> bool {
+        let runs = |host: &HostState| host.awaited && !host.finished;
+        self.script.is_some() || self.run.lock().hosts.iter().any(runs)
     }
 
     fn still_running(&self) -> Vec<String> {

@@ -1,12 +1,12 @@
 //! The runtime of a simulated host.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use smalti_core::discovery::HostAddr;
 use smalti_core::id::{NetworkId, SecretKey};
@@ -17,11 +17,11 @@ use smalti_core::runtime::{
 };
 use smalti_core::time::{Instant, WallTime};
 
+use super::alarm::Alarm;
 use super::nearby::{Nobody, SimNearby};
 use super::present::Present;
 use super::state::{Life, Run};
 use super::{stores, transport};
-use crate::time::SimTime;
 use crate::trace::{EventKind, digest};
 
 /// What one life of one host has of the world.
@@ -77,18 +77,24 @@ pub(super) async fn sleep_until(run: &Run, life: Life, deadline: Instant) {
     if deadline == Instant::FAR_FUTURE {
         return std::future::pending().await;
     }
-    loop {
-        let left = {
-            let state = run.lock();
-            if state.monotonic(life) >= deadline {
-                return;
-            }
-            // The clock may run fast or slow, and change its rate before it is there.
-            let due: SimTime = state.host(life.node).clock.when(deadline);
-            due.since(state.sim_time(life))
-        };
-        sleep(left).await;
-    }
+    let mut alarm = Alarm::default();
+    poll_fn(|cx| {
+        loop {
+            let (now, due) = {
+                let state = run.lock();
+                // The clock may run fast or slow, and change its rate before it is there.
+                let clock = &state.host(life.node).clock;
+                let now = state.sim_time(life);
+                if clock.monotonic(now) >= deadline {
+                    return Poll::Ready(());
+                }
+                (now, clock.when(deadline))
+            };
+            ready!(alarm.poll_at(cx, now, due));
+            alarm = Alarm::default();
+        }
+    })
+    .await;
 }
 
 #[expect(

@@ -1,8 +1,7 @@
 //! A host's UDP socket, through the fault layer.
 
-use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use smalti_core::runtime::BindError;
@@ -57,7 +56,7 @@ impl Socket {
     }
 
     /// Sends a packet, which the network may lose, double, delay or change.
-    pub(super) fn send(&self, to: SocketAddr, bytes: &Bytes) {
+    pub(super) fn send(&self, to: SocketAddr, bytes: Bytes) {
         let readers = {
             let mut state = self.run.lock();
             let Some(target) = state.places.host_at(to.ip(), state.hosts.len()) else {
@@ -67,6 +66,7 @@ impl Socket {
                 return;
             }
             let (now, node) = (state.sim_time(self.life), self.life.node);
+            state.host_mut(node).bytes_sent += bytes.len() as u64;
             let copies = state.faults.packet(now, node, target, bytes.len());
             let kind = match copies.first {
                 Some(_) => EventKind::PacketSent,
@@ -78,12 +78,12 @@ impl Socket {
                 } = &mut *state;
                 effects.packet(node, target, faults);
             }
-            let digest = digest_of(bytes, to);
+            let digest = digest_of(&bytes, to);
             let describe = || format!("to {target}, {} bytes, {copies:?}", bytes.len());
             state.trace.record(now, node, kind, digest, describe);
             let packet = match copies.corrupt {
-                Some(change) => changed(bytes, change),
-                None => bytes.clone(),
+                Some(change) => changed(&bytes, change),
+                None => bytes,
             };
             let mut from = SocketAddr::new(state.places.address_of(node), self.port);
             if let Some(router) = state.routers.get_mut(&node) {
@@ -96,10 +96,9 @@ impl Socket {
             let Some(port) = port else {
                 return;
             };
-            [copies.first, copies.second].map(|at| {
-                let packet = (from, packet.clone());
-                at.and_then(|at| state.wire.send(now, (target, port), at, packet))
-            })
+            let mut send = |at, packet| state.wire.send(now, (target, port), at, (from, packet));
+            let second = copies.second.and_then(|at| send(at, packet.clone()));
+            [copies.first.and_then(|at| send(at, packet)), second]
         };
         readers.into_iter().flatten().for_each(Waker::wake);
     }
@@ -119,21 +118,22 @@ impl Socket {
     }
 
     /// Completes when a packet has arrived, or the host's clock shows `deadline`.
-    pub(super) async fn readable_until(&mut self, deadline: Instant) {
-        poll_fn(|cx| {
-            let (now, at) = {
-                let mut state = self.run.lock();
-                let port = (self.life.node, self.port);
-                let arrival = state.wire.next_arrival(port, cx.waker());
-                let deadline = match deadline {
-                    Instant::FAR_FUTURE => SimTime::NEVER,
-                    deadline => state.host(self.life.node).clock.when(deadline),
-                };
-                (state.sim_time(self.life), arrival.min(deadline))
+    pub(super) fn poll_readable_until(
+        &mut self,
+        cx: &mut Context<'_>,
+        deadline: Instant,
+    ) -> Poll<()> {
+        let (now, at) = {
+            let mut state = self.run.lock();
+            let port = (self.life.node, self.port);
+            let arrival = state.wire.next_arrival(port, cx.waker());
+            let deadline = match deadline {
+                Instant::FAR_FUTURE => SimTime::NEVER,
+                deadline => state.host(self.life.node).clock.when(deadline),
             };
-            self.alarm.poll_at(cx, now, at)
-        })
-        .await;
+            (state.sim_time(self.life), arrival.min(deadline))
+        };
+        self.alarm.poll_at(cx, now, at)
     }
 }
 

@@ -79,6 +79,8 @@ pub(super) struct HostState {
     pub(super) waiting_for_resume: Vec<Waker>,
     pub(super) clock: NodeClock,
     pub(super) disk: HostDisk,
+    /// In packets, in all of its lives.
+    pub(super) bytes_sent: u64,
     /// How often the disk has failed in the present life, by what was done then.
     pub(super) failed_work: BTreeMap<&'static str, u64>,
     pub(super) executor: Option<tokio::runtime::Id>,
@@ -113,6 +115,7 @@ impl HostState {
         Self {
             disk: HostDisk::new(SimDisk::with_pending_syncs(&of_host)),
             failed_work: BTreeMap::new(),
+            bytes_sent: 0,
             name,
             life: 0,
             fenced: false,

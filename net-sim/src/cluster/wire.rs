@@ -3,7 +3,7 @@
 //! When a packet arrives is decided as it is sent. A crash of the sender does not touch packets that are on their way, and a partition
 //! touches those alone that are sent under it. What arrives while nobody has the port open is lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::task::Waker;
 
@@ -23,7 +23,6 @@ pub(super) type PortOf = (NodeIndex, u16);
 #[derive(Default)]
 pub(super) struct Wire {
     ports: BTreeMap<PortOf, Port>,
-    sent: u64,
 }
 
 /// A port that somebody has, or had, open.
@@ -31,7 +30,7 @@ pub(super) struct Wire {
 struct Port {
     is_open: bool,
     /// By their arrival, and then as they were sent.
-    packets: BTreeMap<(SimTime, u64), (SocketAddr, Bytes)>,
+    packets: VecDeque<(SimTime, (SocketAddr, Bytes))>,
     /// The task that waits for the next packet.
     reader: Option<Waker>,
 }
@@ -39,7 +38,12 @@ struct Port {
 impl Port {
     /// Drops what has arrived by now.
     fn lose(&mut self, now: SimTime) {
-        self.packets = self.packets.split_off(&(now, u64::MAX));
+        self.packets.drain(..self.arrived_by(now));
+    }
+
+    /// How many packets have arrived by then.
+    fn arrived_by(&self, time: SimTime) -> usize {
+        self.packets.partition_point(|(at, _)| *at <= time)
     }
 }
 
@@ -78,19 +82,16 @@ impl Wire {
         if port.packets.len() >= ON_THEIR_WAY_MAX {
             return None;
         }
-        let is_next = port
-            .packets
-            .first_key_value()
-            .is_none_or(|((next, _), _)| at < *next);
-        port.packets.insert((at, self.sent), packet);
-        self.sent += 1;
-        port.reader.take_if(|_| is_next)
+        let place = port.arrived_by(at);
+        port.packets.insert(place, (at, packet));
+        port.reader.take_if(|_| place == 0)
     }
 
     /// The next packet that has arrived, and where from.
     pub(super) fn receive(&mut self, port: PortOf, now: SimTime) -> Option<(SocketAddr, Bytes)> {
-        let first = self.ports.get_mut(&port)?.packets.first_entry()?;
-        (first.key().0 <= now).then(|| first.remove())
+        let packets = &mut self.ports.get_mut(&port)?.packets;
+        packets.front().filter(|(at, _)| *at <= now)?;
+        packets.pop_front().map(|(_, packet)| packet)
     }
 
     /// When the next packet arrives of those that are on their way. Wakes `reader` where another one will arrive sooner.
@@ -102,8 +103,8 @@ impl Wire {
             Some(known) => known.clone_from(reader),
             none => *none = Some(reader.clone()),
         }
-        let next = port.packets.first_key_value();
-        next.map_or(SimTime::NEVER, |((at, _), _)| *at)
+        let next = port.packets.front();
+        next.map_or(SimTime::NEVER, |(at, _)| *at)
     }
 }
 

@@ -105,11 +105,12 @@ pub(super) enum Frame {
 
 impl Packet {
     pub(super) fn encode(&self) -> Bytes {
-        let packet = postcard::to_stdvec(self).expect("nothing in a packet fails to serialize");
-        let mut bytes = Vec::with_capacity(8 + packet.len());
-        bytes.extend_from_slice(&checksum(&packet).to_le_bytes());
-        bytes.extend_from_slice(&packet);
-        bytes.into()
+        let mut bytes = [0; PACKET_LEN_MAX];
+        let (sum, room) = bytes.split_at_mut(8);
+        let packet = postcard::to_slice(self, room).expect("no packet is filled beyond its limit");
+        sum.copy_from_slice(&checksum(packet).to_le_bytes());
+        let len = sum.len() + packet.len();
+        Bytes::copy_from_slice(&bytes[..len])
     }
 
     /// The packet, or nothing where the bytes were changed on their way.

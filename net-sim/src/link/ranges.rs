@@ -1,62 +1,58 @@
 //! Sets of numbers, kept as ranges.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::ops::Range;
 
 /// A set of numbers as disjoint, non-adjacent ranges: packet numbers, or offsets of a stream.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ranges(BTreeMap<u64, u64>);
+pub(super) struct Ranges(VecDeque<Range<u64>>);
 
 impl Ranges {
-    pub(super) fn insert(&mut self, range: Range<u64>) {
+    pub(super) fn insert(&mut self, mut range: Range<u64>) {
         if range.is_empty() {
             return;
         }
-        let (mut start, mut end) = (range.start, range.end);
-        // All ranges that touch the new one become one with it.
-        while let Some((&first, &last)) = self.0.range(..=end).next_back() {
-            if last < start {
-                break;
-            }
-            self.0.remove(&first);
-            start = start.min(first);
-            end = end.max(last);
+        // Most numbers come in order.
+        match self.0.back_mut() {
+            Some(last) if last.end == range.start => return last.end = range.end,
+            Some(last) if last.end > range.start => {}
+            _ => return self.0.push_back(range),
         }
-        self.0.insert(start, end);
+        // All ranges that touch the new one become one with it.
+        let first = self.0.partition_point(|it| it.end < range.start);
+        let end = self.0.partition_point(|it| it.start <= range.end);
+        for touched in self.0.drain(first..end) {
+            range = range.start.min(touched.start)..range.end.max(touched.end);
+        }
+        self.0.insert(first, range);
     }
 
     pub(super) fn remove(&mut self, range: Range<u64>) {
-        if range.is_empty() {
+        let first = self.0.partition_point(|it| it.end <= range.start);
+        let end = self.0.partition_point(|it| it.start < range.end);
+        if range.is_empty() || first == end {
             return;
         }
-        while let Some((&first, &last)) = self.0.range(..range.end).next_back() {
-            if last <= range.start {
-                break;
-            }
-            self.0.remove(&first);
-            if first < range.start {
-                self.0.insert(first, range.start);
-            }
-            if last > range.end {
-                self.0.insert(range.end, last);
-            }
-        }
+        let left = [
+            self.0[first].start..range.start,
+            range.end..self.0[end - 1].end,
+        ];
+        self.0.drain(first..end);
+        left.into_iter().for_each(|part| self.insert(part));
     }
 
     pub(super) fn contains(&self, number: u64) -> bool {
-        self.0
-            .range(..=number)
-            .next_back()
-            .is_some_and(|(_, end)| *end > number)
+        let before = self.0.iter().rfind(|it| it.start <= number);
+        before.is_some_and(|it| number < it.end)
     }
 
     pub(super) fn first(&self) -> Option<Range<u64>> {
-        self.0.first_key_value().map(|(start, end)| *start..*end)
+        self.0.front().cloned()
     }
 
     /// From the greatest down.
     pub(super) fn descending(&self) -> impl Iterator<Item = Range<u64>> {
-        self.0.iter().rev().map(|(start, end)| *start..*end)
+        self.0.iter().rev().cloned()
     }
 
     pub(super) fn len(&self) -> usize {
@@ -64,7 +60,7 @@ impl Ranges {
     }
 
     pub(super) fn pop_first(&mut self) -> Option<Range<u64>> {
-        self.0.pop_first().map(|(start, end)| start..end)
+        self.0.pop_front()
     }
 }
 

@@ -28,6 +28,8 @@ pub(super) struct SendHalf {
     pub(super) peer_max: u64,
     pub(super) stopped: Option<CloseCode>,
     reset: bool,
+    /// The writer has found no room, and was not told since that there may be some.
+    was_full: bool,
 }
 
 impl SendHalf {
@@ -51,6 +53,7 @@ impl SendHalf {
             let room =
                 SEND_BUFFER_MAX - usize::try_from(self.end - self.base).unwrap_or(usize::MAX);
             if room == 0 {
+                self.was_full = true;
                 break;
             }
             let part = chunk.split_to(room.min(chunk.len()));
@@ -94,6 +97,11 @@ impl SendHalf {
     /// Whether nothing of this half needs to be kept any more.
     pub(super) fn is_done(&self) -> bool {
         self.reset || self.is_delivered()
+    }
+
+    /// Whether anything waits to be sent, for the first time or again.
+    pub(super) fn has_unsent(&self) -> bool {
+        self.next < self.end || self.fin_pending || self.lost.first().is_some()
     }
 
     /// The next piece to send, of at most `len_max` bytes, of which at most `new_max` may be bytes never
@@ -145,6 +153,11 @@ impl SendHalf {
         }
     }
 
+    /// Whether the writer may wait for what was just acknowledged: for room, or for all to arrive.
+    pub(super) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.was_full) || self.is_delivered()
+    }
+
     pub(super) fn lose(&mut self, range: Range<u64>, fin: bool) {
         if self.reset {
             return;
@@ -152,7 +165,7 @@ impl SendHalf {
         self.fin_pending |= fin && !self.fin_acknowledged;
         let start = range.start.max(self.base);
         self.lost.insert(start..range.end.max(start));
-        for acknowledged in self.acknowledged.clone().descending() {
+        for acknowledged in self.acknowledged.descending() {
             self.lost.remove(acknowledged);
         }
     }
@@ -270,6 +283,10 @@ impl RecvHalf {
         };
         skip(&mut offset, &mut data, self.read);
         while !data.is_empty() {
+            if self.pieces.is_empty() {
+                self.pieces.insert(offset, data);
+                break;
+            }
             if let Some((before, piece)) = self.pieces.range(..=offset).next_back() {
                 skip(&mut offset, &mut data, before + piece.len() as u64);
             }

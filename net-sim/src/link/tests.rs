@@ -469,6 +469,17 @@ fn a_close_carries_its_code_and_words() {
 }
 
 #[test]
+fn two_ends_that_close_at_once_say_so_once() {
+    let mut net = Net::new(1, calm());
+    let (a, b) = net.connected();
+    let (now, before) = (net.instant(), net.sequence);
+    net.endpoints[A].close(now, a, CloseCode::SUCCESS, "");
+    net.endpoints[B].close(now, b, CloseCode::SUCCESS, "");
+    net.run(Duration::from_secs(5));
+    assert_eq!(net.sequence - before, 2);
+}
+
+#[test]
 fn live_connections_stay_and_silent_ones_time_out() {
     let mut net = Net::new(1, calm());
     let (a, b) = net.connected();

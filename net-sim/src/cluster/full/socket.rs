@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::future::poll_fn;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -77,7 +78,7 @@ async fn carry(mut socket: Socket, queues: Arc<Queues>) {
             (std::mem::take(&mut state.outbox), reader, state.released)
         };
         for (to, packet) in outbox {
-            socket.send(to, &packet);
+            socket.send(to, packet);
         }
         reader.into_iter().for_each(Waker::wake);
         if released {
@@ -85,7 +86,7 @@ async fn carry(mut socket: Socket, queues: Arc<Queues>) {
         }
         smalti_core::select! {
             () = queues.work.notified() => (),
-            () = socket.readable_until(Instant::FAR_FUTURE) => (),
+            () = poll_fn(|cx| socket.poll_readable_until(cx, Instant::FAR_FUTURE)) => (),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The handles of a connection and of its streams.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use smalti_core::id::PeerId;
@@ -30,8 +31,11 @@ pub(super) struct Held {
 impl Held {
     /// Does something with the machine, which may leave packets to be sent.
     fn with<T>(&self, act: impl FnOnce(&mut link::Endpoint, Handle) -> T) -> T {
-        let result = act(&mut self.shared.lock().machine, self.handle);
-        self.shared.work.notify_one();
+        let mut state = self.shared.lock();
+        let result = act(&mut state.machine, self.handle);
+        if state.machine.has_output() {
+            state.wake_driver();
+        }
         result
     }
 }
@@ -43,8 +47,7 @@ impl Drop for Held {
         state.machine.close(now, self.handle, CloseCode::NONE, "");
         state.machine.forget(self.handle);
         state.connections.remove(&self.handle);
-        drop(state);
-        self.shared.work.notify_one();
+        state.wake_driver();
     }
 }
 
@@ -165,6 +168,12 @@ impl Connection for SimConnection {
     }
 }
 
+/// Has the task wait for a stream. A run has one thread, so that nothing has happened since the task looked.
+fn wait<T>(wakers: &mut BTreeMap<u64, Waker>, id: u64, cx: &Context<'_>) -> Poll<T> {
+    wakers.insert(id, cx.waker().clone());
+    Poll::Pending
+}
+
 struct SimSendStream {
     held: Arc<Held>,
     id: u64,
@@ -179,17 +188,11 @@ impl SendStream for SimSendStream {
     ) -> Poll<Result<usize, StreamError>> {
         let id = self.id;
         let empty = chunks.iter().all(Bytes::is_empty);
-        // First the waker: what happens between the two must not be missed.
-        self.held
-            .waiting
-            .wakers()
-            .writers
-            .insert(id, cx.waker().clone());
         match self
             .held
             .with(|machine, handle| machine.write(handle, id, chunks))
         {
-            Ok(0) if !empty => Poll::Pending,
+            Ok(0) if !empty => wait(&mut self.held.waiting.wakers().writers, id, cx),
             result => Poll::Ready(result),
         }
     }
@@ -211,16 +214,11 @@ impl SendStream for SimSendStream {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<CloseCode>, StreamError>> {
         let id = self.id;
-        self.held
-            .waiting
-            .wakers()
-            .stoppers
-            .insert(id, cx.waker().clone());
         match self
             .held
             .with(|machine, handle| machine.stopped(handle, id))
         {
-            Ok(None) => Poll::Pending,
+            Ok(None) => wait(&mut self.held.waiting.wakers().stoppers, id, cx),
             Ok(Some(stopped)) => Poll::Ready(Ok(stopped)),
             Err(error) => Poll::Ready(Err(error)),
         }
@@ -256,16 +254,11 @@ impl RecvStream for SimRecvStream {
             return Poll::Ready(Ok(None));
         }
         let id = self.id;
-        self.held
-            .waiting
-            .wakers()
-            .readers
-            .insert(id, cx.waker().clone());
         match self
             .held
             .with(|machine, handle| machine.read(handle, id, chunks, limit))
         {
-            Ok(None) => Poll::Pending,
+            Ok(None) => wait(&mut self.held.waiting.wakers().readers, id, cx),
             Ok(Some(read)) => {
                 self.ended = read.is_none();
                 Poll::Ready(Ok(read))

@@ -18,7 +18,7 @@ pub(super) struct SimEndpoint(pub(super) Arc<Shared>);
 impl Drop for SimEndpoint {
     fn drop(&mut self) {
         self.0.lock().released = true;
-        self.0.work.notify_one();
+        self.0.lock().wake_driver();
     }
 }
 
@@ -65,8 +65,7 @@ impl Drop for DialGuard<'_> {
                 .close(now, self.handle, CloseCode::CANCELLED, "");
             state.machine.forget(self.handle);
         }
-        drop(state);
-        self.shared.work.notify_one();
+        state.wake_driver();
     }
 }
 
@@ -120,7 +119,7 @@ impl Endpoint for SimEndpoint {
                 handle,
                 taken: false,
             };
-            self.0.work.notify_one();
+            self.0.lock().wake_driver();
             match done.await.unwrap_or(Err(DialFailure::EndpointClosed)) {
                 Ok(()) => {
                     let connection = self.connection(handle, &[protocol]);
@@ -160,7 +159,7 @@ impl Endpoint for SimEndpoint {
         Box::pin(async move {
             let now = self.0.now();
             self.0.lock().machine.close_all(now, code);
-            self.0.work.notify_one();
+            self.0.lock().wake_driver();
             wait_for(&self.0.drained, || self.0.lock().driver_gone.then_some(())).await;
         })
     }

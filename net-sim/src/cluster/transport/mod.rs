@@ -5,9 +5,10 @@ mod endpoint;
 mod ways;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Waker;
+use std::task::{Poll, Waker, ready};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
@@ -50,9 +51,9 @@ pub(super) fn bind(
             connections: BTreeMap::new(),
             incoming: VecDeque::new(),
             released: false,
+            driver: None,
             driver_gone: false,
         }),
-        work: Notify::new(),
         incoming: Notify::new(),
         drained: Notify::new(),
     });
@@ -66,8 +67,6 @@ struct Shared {
     port: u16,
     protocols: Vec<Alpn>,
     state: Mutex<State>,
-    /// The driver has something to do.
-    work: Notify,
     incoming: Notify,
     drained: Notify,
 }
@@ -82,7 +81,32 @@ struct State {
     incoming: VecDeque<Handle>,
     /// The endpoint's own handle has been dropped.
     released: bool,
+    /// Wakes the driver, while it waits and has nothing to do.
+    driver: Option<Waker>,
     driver_gone: bool,
+}
+
+impl State {
+    /// Adds what is to be sent by `now` to `transmits`. Gives when something is due next.
+    fn do_what_is_due(&mut self, now: Instant, transmits: &mut Vec<link::Transmit>) -> Instant {
+        self.machine.handle_timeout(now);
+        self.ways.due(now, transmits);
+        while let Some(transmit) = self.machine.poll_transmit(now) {
+            transmits.extend(self.ways.send(now, transmit));
+        }
+        let deadline = self
+            .machine
+            .poll_timeout()
+            .map_or(Instant::FAR_FUTURE, |(at, _)| at);
+        deadline.min(self.ways.next_due(now))
+    }
+
+    /// The driver has something to do.
+    fn wake_driver(&mut self) {
+        if let Some(driver) = self.driver.take() {
+            driver.wake();
+        }
+    }
 }
 
 /// The tasks that wait on one connection, and for what.
@@ -157,51 +181,35 @@ impl Shared {
 
 /// Carries packets to the machine and from it, until the endpoint is closed or nobody holds it.
 async fn drive(shared: Arc<Shared>, mut socket: Socket) {
-    loop {
-        let now = shared.now();
-        let mut arrived = Vec::new();
-        while let Some(packet) = socket.receive() {
-            arrived.push(packet);
-        }
-        let (transmits, events, deadline) = {
+    let (mut transmits, mut events) = (Vec::new(), Vec::new());
+    let mut deadline = Instant::FAR_FUTURE;
+    poll_fn(|cx| {
+        loop {
             let mut state = shared.lock();
-            let mut transmits = Vec::new();
-            for packet in arrived {
+            if state.driver.is_some() {
+                ready!(socket.poll_readable_until(cx, deadline));
+            }
+            state.driver.get_or_insert_with(|| cx.waker().clone());
+            let now = shared.now();
+            while let Some(packet) = socket.receive() {
                 state.receive(now, packet, &mut transmits);
             }
-            state.machine.handle_timeout(now);
-            state.ways.due(now, &mut transmits);
-            while let Some(transmit) = state.machine.poll_transmit(now) {
-                transmits.extend(state.ways.send(now, transmit));
+            deadline = state.do_what_is_due(now, &mut transmits);
+            events.extend(std::iter::from_fn(|| state.machine.poll_event()));
+            drop(state);
+            for transmit in transmits.drain(..) {
+                socket.send(transmit.to, transmit.bytes);
             }
-            let mut events = Vec::new();
-            while let Some(event) = state.machine.poll_event() {
-                events.push(event);
-            }
-            let deadline = state.machine.poll_timeout().map(|(at, _)| at);
-            let deadline = deadline.unwrap_or(Instant::FAR_FUTURE);
-            let deadline = deadline.min(state.ways.next_due(now));
-            (transmits, events, deadline)
-        };
-        for transmit in transmits {
-            socket.send(transmit.to, &transmit.bytes);
-        }
-        events
-            .into_iter()
-            .for_each(|event| dispatch(&shared, event));
-        {
+            events.drain(..).for_each(|event| dispatch(&shared, event));
             let mut state = shared.lock();
             let unused = state.released && state.connections.is_empty() && state.dials.is_empty();
             if state.machine.is_drained() || unused {
                 state.driver_gone = true;
-                break;
+                return Poll::Ready(());
             }
         }
-        smalti_core::select! {
-            () = shared.work.notified() => (),
-            () = socket.readable_until(deadline) => (),
-        }
-    }
+    })
+    .await;
     shared.incoming.notify_waiters();
     shared.drained.notify_waiters();
 }

@@ -88,14 +88,14 @@ impl Ways for SimWays {
     fn open(&self, way: Way) -> SocketAddr {
         let now = self.0.now();
         let address = self.0.lock().ways.table.open(now, way);
-        self.0.work.notify_one();
+        self.0.lock().wake_driver();
         address
     }
 
     fn relay(&self, routes: [Route; 2], ends: [SocketAddr; 2]) -> bool {
         let now = self.0.now();
         let has_room = self.0.lock().ways.table.relay(now, routes, ends);
-        self.0.work.notify_one();
+        self.0.lock().wake_driver();
         has_room
     }
 

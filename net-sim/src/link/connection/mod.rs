@@ -53,6 +53,7 @@ enum Sent {
 
 #[derive(Debug)]
 struct SentPacket {
+    number: u64,
     at: Instant,
     len: usize,
     contents: Vec<Sent>,
@@ -109,8 +110,6 @@ pub(in crate::link) struct Connection {
     pub(in crate::link) secret: [u8; 32],
     pub(in crate::link) closed: Option<ConnectionError>,
     pub(in crate::link) notices: VecDeque<Notice>,
-    /// When something is due, as of when it last had nothing to send.
-    pub(in crate::link) due: Option<(Instant, &'static str)>,
     streams: BTreeMap<u64, Stream>,
     next_stream: u64,
     peer_max_streams: u64,
@@ -131,9 +130,10 @@ pub(in crate::link) struct Connection {
     /// The stream that the next packet begins with, so that all have their turn.
     turn: u64,
     next_number: u64,
-    sent: BTreeMap<u64, SentPacket>,
-    /// The contents of packets that were taken for lost last.
-    lost: BTreeMap<u64, Vec<Sent>>,
+    /// The packets that are not acknowledged, by their numbers.
+    sent: VecDeque<SentPacket>,
+    /// The packets that were taken for lost last, by their numbers.
+    lost: VecDeque<SentPacket>,
     /// By how many packets one may be late before it is taken for lost.
     reordering: u64,
     in_flight: usize,
@@ -165,7 +165,6 @@ impl Connection {
             secret,
             closed: None,
             notices: VecDeque::new(),
-            due: None,
             streams: BTreeMap::new(),
             next_stream: match side {
                 Side::Dialer => 0,
@@ -185,8 +184,8 @@ impl Connection {
             datagrams_in: VecDeque::new(),
             turn: 0,
             next_number: 0,
-            sent: BTreeMap::new(),
-            lost: BTreeMap::new(),
+            sent: VecDeque::new(),
+            lost: VecDeque::new(),
             reordering: REORDERING_PACKETS,
             in_flight: 0,
             largest_acknowledged: None,
@@ -346,7 +345,6 @@ impl Connection {
     pub(in crate::link) fn close(&mut self, error: ConnectionError) {
         if self.closed.is_none() {
             self.closed = Some(error);
-            self.due = None;
             self.notices.push_back(Notice::Closed);
             self.streams.clear();
             self.sent.clear();
@@ -484,6 +482,11 @@ impl Connection {
         Ok(self.streams.get_mut(&id))
     }
 
+    /// Whether control frames wait to be sent, such as credit for what was read.
+    pub(in crate::link) fn has_control(&self) -> bool {
+        !self.control.is_empty()
+    }
+
     /// The next packet to send, if there is one.
     pub(in crate::link) fn poll_frames(&mut self, now: Instant) -> Option<(u64, Vec<Frame>)> {
         if self.closed.is_some() {
@@ -515,14 +518,12 @@ impl Connection {
         if is_answered {
             let len = PACKET_LEN_MAX - room;
             self.in_flight += len;
-            self.sent.insert(
+            self.sent.push_back(SentPacket {
                 number,
-                SentPacket {
-                    at: now,
-                    len,
-                    contents,
-                },
-            );
+                at: now,
+                len,
+                contents,
+            });
             self.last_said = now;
         }
         Some((number, frames))
@@ -555,37 +556,36 @@ impl Connection {
             *room -= len;
             frames.extend(self.datagrams_out.pop_front().map(Frame::Datagram));
         }
+        if !self.streams.values().any(|stream| stream.send.has_unsent()) {
+            return;
+        }
         // From where the last packet ended, once around.
-        let after = self.streams.range(self.turn..).map(|(id, _)| *id);
-        let before = self.streams.range(..self.turn).map(|(id, _)| *id);
-        let order: Vec<u64> = after.chain(before).collect();
-        for id in order {
-            if *room <= STREAM_FRAME_OVERHEAD {
-                self.turn = id;
-                return;
-            }
-            let Some(stream) = self.streams.get_mut(&id) else {
-                continue;
-            };
-            let new_max = self.peer_max_data - self.sent_bytes;
-            while let Some((offset, data, fin, new)) = stream
-                .send
-                .next_piece(room.saturating_sub(STREAM_FRAME_OVERHEAD), new_max)
-            {
-                self.sent_bytes += new;
-                *room -= STREAM_FRAME_OVERHEAD + data.len();
-                contents.push(Sent::Stream(id, offset..offset + data.len() as u64, fin));
-                frames.push(Frame::Stream {
-                    id,
-                    offset,
-                    fin,
-                    data,
-                });
-                if *room <= STREAM_FRAME_OVERHEAD || new > 0 {
-                    break;
+        for ids in [self.turn..u64::MAX, 0..self.turn] {
+            for (&id, stream) in self.streams.range_mut(ids) {
+                if *room <= STREAM_FRAME_OVERHEAD {
+                    self.turn = id;
+                    return;
                 }
+                let new_max = self.peer_max_data - self.sent_bytes;
+                while let Some((offset, data, fin, new)) = stream
+                    .send
+                    .next_piece(room.saturating_sub(STREAM_FRAME_OVERHEAD), new_max)
+                {
+                    self.sent_bytes += new;
+                    *room -= STREAM_FRAME_OVERHEAD + data.len();
+                    contents.push(Sent::Stream(id, offset..offset + data.len() as u64, fin));
+                    frames.push(Frame::Stream {
+                        id,
+                        offset,
+                        fin,
+                        data,
+                    });
+                    if *room <= STREAM_FRAME_OVERHEAD || new > 0 {
+                        break;
+                    }
+                }
+                self.turn = id + 1;
             }
-            self.turn = id + 1;
         }
     }
 

@@ -8,7 +8,7 @@ use smalti_core::time::Instant;
 
 use super::super::packet::Frame;
 use super::super::{IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL};
-use super::{ACK_DELAY_MAX, Connection, Notice, Sent};
+use super::{ACK_DELAY_MAX, Connection, Notice, Sent, SentPacket};
 
 /// Packets by which a later acknowledgement outruns one that is then taken for lost (RFC 9002, section 6.1.1), until it
 /// is seen that the path brings them further out of order.
@@ -40,57 +40,57 @@ impl Connection {
         if largest >= self.next_number {
             return;
         }
-        let mut newly = Vec::new();
-        for (first, last) in ranges {
-            if first <= last {
-                newly.extend(self.sent.range(*first..=*last).map(|(number, _)| *number));
-                self.arrived_late(largest, *first..=*last);
+        let in_flight = self.in_flight;
+        for &(first, last) in ranges.iter().filter(|(first, last)| first <= last) {
+            self.arrived_late(largest, first..=last);
+            let place = self.sent.partition_point(|packet| packet.number < first);
+            while self
+                .sent
+                .get(place)
+                .is_some_and(|packet| packet.number <= last)
+                && let Some(packet) = self.sent.remove(place)
+            {
+                self.in_flight -= packet.len;
+                if packet.number == largest {
+                    self.measure(now.since(packet.at).saturating_sub(delay));
+                }
+                self.acknowledge_contents(packet.contents);
             }
         }
-        if newly.is_empty() {
+        if self.in_flight == in_flight {
             return;
         }
         self.probes = 0;
-        for number in newly {
-            let Some(packet) = self.sent.remove(&number) else {
-                continue;
-            };
-            self.in_flight -= packet.len;
-            if number == largest {
-                self.measure(now.since(packet.at).saturating_sub(delay));
-            }
-            self.acknowledge_contents(packet.contents);
-        }
         let largest = self
             .largest_acknowledged
             .map_or(largest, |known| known.max(largest));
         self.largest_acknowledged = Some(largest);
-        let late = self.lateness();
-        let lost: Vec<u64> = self
-            .sent
-            .range(..largest)
-            .filter(|(number, packet)| {
-                largest - **number >= self.reordering || now.since(packet.at) >= late
-            })
-            .map(|(number, _)| *number)
-            .collect();
-        lost.into_iter().for_each(|number| self.lose(number));
+        while let Some(oldest) = self.sent.front()
+            && oldest.number < largest
+            && (largest - oldest.number >= self.reordering
+                || now.since(oldest.at) >= self.lateness())
+        {
+            self.lose_oldest();
+        }
     }
 
     /// Takes note of acknowledgements of packets that were taken for lost: they were only out of order, and from now on
     /// such are waited for. Section 6.1.1 advises this; without it, a path whose latency varies would have almost
     /// everything sent twice.
     fn arrived_late(&mut self, largest: u64, numbers: RangeInclusive<u64>) {
-        let late: Vec<u64> = self
+        let place = self
             .lost
-            .range(numbers)
-            .map(|(number, _)| *number)
-            .collect();
-        for number in late {
+            .partition_point(|packet| packet.number < *numbers.start());
+        while self
+            .lost
+            .get(place)
+            .is_some_and(|packet| numbers.contains(&packet.number))
+            && let Some(SentPacket {
+                number, contents, ..
+            }) = self.lost.remove(place)
+        {
             self.reordering = (largest - number + 1).clamp(self.reordering, REORDERING_PACKETS_MAX);
-            if let Some(contents) = self.lost.remove(&number) {
-                self.acknowledge_contents(contents);
-            }
+            self.acknowledge_contents(contents);
         }
     }
 
@@ -105,19 +105,21 @@ impl Connection {
     pub(super) fn acknowledge_stream(&mut self, id: u64, range: Range<u64>, fin: bool) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.send.acknowledge(range, fin);
-            self.notices.push_back(Notice::Writable(id));
-            self.remove_if_done(id);
+            if stream.send.take_news() {
+                self.notices.push_back(Notice::Writable(id));
+                self.remove_if_done(id);
+            }
         }
     }
 
-    pub(super) fn lose(&mut self, number: u64) {
-        if let Some(packet) = self.sent.remove(&number) {
+    fn lose_oldest(&mut self) {
+        if let Some(packet) = self.sent.pop_front() {
             self.in_flight -= packet.len;
-            self.lost.insert(number, packet.contents.clone());
+            self.send_again(packet.contents.clone());
+            self.lost.push_back(packet);
             if self.lost.len() > LOST_KEPT {
-                self.lost.pop_first();
+                self.lost.pop_front();
             }
-            self.send_again(packet.contents);
         }
     }
 
@@ -186,7 +188,7 @@ impl Connection {
         } else {
             keep_alive
         };
-        if let Some((_, packet)) = self.sent.last_key_value() {
+        if let Some(packet) = self.sent.back() {
             let probe = packet.at + self.probe_timeout();
             if probe < next.0 {
                 next = (probe, "probe");
@@ -216,7 +218,7 @@ impl Connection {
         if now >= self.keep_alive_at() {
             self.ping = true;
         }
-        if let Some((_, packet)) = self.sent.last_key_value()
+        if let Some(packet) = self.sent.back()
             && now >= packet.at + self.probe_timeout()
         {
             self.probes += 1;
@@ -224,7 +226,7 @@ impl Connection {
             // and show that the path is slower than was thought.
             let oldest = self
                 .sent
-                .values()
+                .iter()
                 .take(2)
                 .flat_map(|packet| packet.contents.clone());
             let oldest: Vec<Sent> = oldest.collect();

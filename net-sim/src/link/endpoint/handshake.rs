@@ -146,7 +146,7 @@ impl Endpoint {
             connection.set_first_rtt(now.since(dial.begun));
         }
         self.connections.insert(handle, connection);
-        self.touched.insert(handle);
+        self.agenda.touch(handle);
         self.events.push_back(Event::Connected(handle));
     }
 

@@ -1,8 +1,9 @@
 //! All connections of one node, and which packet belongs to which.
 
+mod agenda;
 mod handshake;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use smalti_core::wire::CloseCode;
 use super::HANDSHAKE_TIMEOUT;
 use super::connection::{Connection, Notice};
 use super::packet::{Body, ConnectionId, Frame, Packet};
+use agenda::Agenda;
 use handshake::{DIAL_AGAIN, Dial, HalfOpen};
 
 /// How a connection is named that has no name yet.
@@ -85,8 +87,7 @@ pub struct Endpoint {
     dials: BTreeMap<Handle, Dial>,
     half_open: BTreeMap<Handle, HalfOpen>,
     connections: BTreeMap<Handle, Connection>,
-    /// Connections that something has happened to, so that they may have something to send or to tell.
-    touched: BTreeSet<Handle>,
+    agenda: Agenda,
     draining: BTreeMap<Handle, Draining>,
     closed: bool,
     transmits: VecDeque<Transmit>,
@@ -104,7 +105,7 @@ impl Endpoint {
             dials: BTreeMap::new(),
             half_open: BTreeMap::new(),
             connections: BTreeMap::new(),
-            touched: BTreeSet::new(),
+            agenda: Agenda::default(),
             draining: BTreeMap::new(),
             closed: false,
             transmits: VecDeque::new(),
@@ -250,7 +251,7 @@ impl Endpoint {
     /// # Errors
     /// Once the connection is closed.
     pub fn open(&mut self, handle: Handle) -> Result<Option<u64>, ConnectionError> {
-        Ok(self.alive(handle)?.open())
+        Ok(open_in(&mut self.connections, handle)?.open())
     }
 
     /// The next stream that the peer has opened.
@@ -258,7 +259,7 @@ impl Endpoint {
     /// # Errors
     /// Once the connection is closed.
     pub fn accept(&mut self, handle: Handle) -> Result<Option<u64>, ConnectionError> {
-        Ok(self.alive(handle)?.accept())
+        Ok(open_in(&mut self.connections, handle)?.accept())
     }
 
     /// Writes to a stream as [`SendStream::poll_write`](smalti_core::runtime::SendStream::poll_write) does;
@@ -298,7 +299,7 @@ impl Endpoint {
         handle: Handle,
         stream: u64,
     ) -> Result<Option<Option<CloseCode>>, StreamError> {
-        self.alive(handle)?.stopped(stream)
+        open_in(&mut self.connections, handle)?.stopped(stream)
     }
 
     /// Reads from a stream as [`RecvStream::poll_read`](smalti_core::runtime::RecvStream::poll_read) does;
@@ -313,7 +314,12 @@ impl Endpoint {
         chunks: &mut Vec<Bytes>,
         limit: usize,
     ) -> Result<Option<Option<usize>>, StreamError> {
-        self.alive(handle)?.read(stream, chunks, limit)
+        let connection = open_in(&mut self.connections, handle)?;
+        let read = connection.read(stream, chunks, limit);
+        if connection.has_control() {
+            self.agenda.touch(handle);
+        }
+        read
     }
 
     /// Tells the peer to send no more on the stream.
@@ -340,7 +346,7 @@ impl Endpoint {
     /// # Errors
     /// Once the connection is closed.
     pub fn read_datagram(&mut self, handle: Handle) -> Result<Option<Bytes>, ConnectionError> {
-        Ok(self.alive(handle)?.read_datagram())
+        Ok(open_in(&mut self.connections, handle)?.read_datagram())
     }
 
     // ------------------------------------------------------------------ the driver's side
@@ -379,6 +385,7 @@ impl Endpoint {
                     && connection.remote_id == packet.from
                 {
                     connection.close(ConnectionError::Reset);
+                    self.agenda.touch(packet.to);
                     self.collect_notices(packet.to);
                 }
             }
@@ -391,6 +398,9 @@ impl Endpoint {
     /// When [`handle_timeout`](Self::handle_timeout) is to be called, and why, once there is [nothing to send](Self::poll_transmit) any more.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        if self.is_settled() {
+            return self.agenda.next_due();
+        }
         let dials = self.dials.values().map(|dial| (dial.again, "dial again"));
         let half_open = self
             .half_open
@@ -400,13 +410,30 @@ impl Endpoint {
             .draining
             .values()
             .map(|draining| (draining.until, "draining"));
-        let connections = self.connections.values().filter_map(|it| it.due);
+        let connections = self.agenda.next_due();
         let all = dials.chain(half_open).chain(draining).chain(connections);
         all.min_by_key(|(at, _)| *at)
     }
 
     /// Does what has become due.
     pub fn handle_timeout(&mut self, now: Instant) {
+        if !self.is_settled() {
+            self.handle_timeout_of_unsettled(now);
+        }
+        while let Some(handle) = self.agenda.take_due(now) {
+            if let Some(connection) = self.connections.get_mut(&handle) {
+                connection.handle_timeout(now);
+                self.collect_notices(handle);
+            }
+        }
+    }
+
+    /// Whether no connection is being opened or closed.
+    fn is_settled(&self) -> bool {
+        self.dials.is_empty() && self.half_open.is_empty() && self.draining.is_empty()
+    }
+
+    fn handle_timeout_of_unsettled(&mut self, now: Instant) {
         self.draining.retain(|_, draining| draining.until > now);
         self.half_open
             .retain(|_, half_open| half_open.begun + HANDSHAKE_TIMEOUT > now);
@@ -430,15 +457,12 @@ impl Endpoint {
             self.send_dial(handle, &dial);
             self.dials.insert(handle, dial);
         }
-        for (handle, connection) in &mut self.connections {
-            if connection.due.is_some_and(|(at, _)| at <= now) {
-                connection.handle_timeout(now);
-                self.touched.insert(*handle);
-            }
-        }
-        for handle in self.touched.iter().copied().collect::<Vec<_>>() {
-            self.collect_notices(handle);
-        }
+    }
+
+    /// Whether [`poll_transmit`](Self::poll_transmit) or [`poll_event`](Self::poll_event) may give something.
+    #[must_use]
+    pub fn has_output(&self) -> bool {
+        self.agenda.touched().is_some() || !self.transmits.is_empty() || !self.events.is_empty()
     }
 
     /// The next packet to send.
@@ -446,7 +470,8 @@ impl Endpoint {
         if let Some(transmit) = self.transmits.pop_front() {
             return Some(transmit);
         }
-        while let Some(handle) = self.touched.first().copied() {
+        while let Some(handle) = self.agenda.touched() {
+            let mut due = None;
             if let Some(connection) = self.connections.get_mut(&handle) {
                 if let Some((number, frames)) = connection.poll_frames(now) {
                     let packet = Packet {
@@ -459,9 +484,9 @@ impl Endpoint {
                         bytes: packet.encode(),
                     });
                 }
-                connection.due = connection.poll_timeout();
+                due = connection.poll_timeout();
             }
-            self.touched.remove(&handle);
+            self.agenda.settle(due);
         }
         None
     }
@@ -498,17 +523,22 @@ impl Endpoint {
             self.connections.insert(handle, connection);
             self.events.push_back(Event::Incoming(handle));
         }
+        // A peer that says farewell needs no answer. Two ends that have both closed would answer each other without end, and ever faster
+        // where the network doubles packets (RFC 9000, section 10.2.2).
+        let is_farewell = || {
+            frames
+                .iter()
+                .any(|frame| matches!(frame, Frame::Close { .. }))
+        };
         if let Some(draining) = self.draining.get(&handle) {
-            self.transmits.push_back(draining.answer.clone());
+            if !is_farewell() {
+                self.transmits.push_back(draining.answer.clone());
+            }
             return;
         }
         let known = self.connections.get_mut(&handle);
         let Some(connection) = known.filter(|known| known.remote_id == remote.1) else {
-            // A peer that says farewell needs no answer.
-            if !frames
-                .iter()
-                .any(|frame| matches!(frame, Frame::Close { .. }))
-            {
+            if !is_farewell() {
                 self.send(handle, remote, Body::Reset);
             }
             return;
@@ -520,7 +550,7 @@ impl Endpoint {
         if connection.side == Side::Dialer && connection.remote != remote.0 {
             return;
         }
-        self.touched.insert(handle);
+        self.agenda.touch(handle);
         connection.remote = remote.0;
         if let Err(violation) = connection.receive(now, number, frames) {
             let error = ConnectionError::Transport(violation.into());
@@ -555,6 +585,7 @@ impl Endpoint {
         };
         let until = now + connection.draining_time();
         connection.close(error);
+        self.agenda.touch(handle);
         self.transmits.push_back(answer.clone());
         self.draining.insert(handle, Draining { until, answer });
         self.collect_notices(handle);
@@ -585,19 +616,11 @@ impl Endpoint {
         self.transmits.push_back(Transmit { to: to.0, bytes });
     }
 
+    /// An open connection, for a change after which it may have something to send.
     fn alive(&mut self, handle: Handle) -> Result<&mut Connection, ConnectionError> {
-        match self.connections.get_mut(&handle) {
-            Some(connection) => match &connection.closed {
-                None => {
-                    self.touched.insert(handle);
-                    Ok(connection)
-                }
-                Some(error) => Err(error.clone()),
-            },
-            None => Err(ConnectionError::ClosedLocally {
-                code: CloseCode::NONE,
-            }),
-        }
+        let connection = open_in(&mut self.connections, handle)?;
+        self.agenda.touch(handle);
+        Ok(connection)
     }
 
     fn draw_id(&mut self) -> ConnectionId {
@@ -608,5 +631,20 @@ impl Endpoint {
         let mut nonce = [0; 32];
         self.rng.fill_bytes(&mut nonce);
         nonce
+    }
+}
+
+/// The connection, or why it is closed.
+fn open_in(
+    connections: &mut BTreeMap<Handle, Connection>,
+    handle: Handle,
+) -> Result<&mut Connection, ConnectionError> {
+    let code = CloseCode::NONE;
+    let Some(connection) = connections.get_mut(&handle) else {
+        return Err(ConnectionError::ClosedLocally { code });
+    };
+    match &connection.closed {
+        None => Ok(connection),
+        Some(error) => Err(error.clone()),
     }
 }
