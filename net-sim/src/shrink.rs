@@ -11,25 +11,25 @@ pub fn fewest<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) ->
     if !all.is_empty() && fails(&[]) {
         return Vec::new();
     }
-    let mut parts = 2;
+    let mut len = all.len().div_ceil(2);
     while !all.is_empty() {
-        parts = parts.min(all.len());
-        let len = all.len().div_ceil(parts);
-        let mut starts = (0..all.len()).step_by(len);
-        let left = starts.find_map(|start| {
-            let end = (start + len).min(all.len());
+        let before = all.len();
+        // From the end: the run stays the same up to what is left out.
+        for start in (0..before).step_by(len).rev() {
             let mut rest = all.clone();
-            rest.drain(start..end);
-            fails(&rest).then_some(rest)
-        });
-        match left {
-            Some(rest) => {
+            rest.drain(start..(start + len).min(all.len()));
+            if !rest.is_empty() && fails(&rest) {
                 all = rest;
-                parts = (parts - 1).max(2);
             }
-            None if len == 1 => break,
-            None => parts *= 2,
         }
+        len = if all.len() < before {
+            // It is another run now, which may do without a large part that the former one needed.
+            (2 * len).min(all.len().div_ceil(2))
+        } else if len > 1 {
+            len.div_ceil(2)
+        } else {
+            break;
+        };
     }
     all
 }

@@ -25,8 +25,8 @@ pub enum Command {
     Replay(ReplayArguments),
     /// Makes the failure of a seed smaller.
     ///
-    /// Runs the seed again and again, each time with fewer of the faults that struck, and then with
-    /// fewer operations of clients, for as long as it fails in the same way. Prints the smallest list
+    /// Runs the seed again and again, with a calmer network, fewer operations of clients and fewer
+    /// of the faults that struck, for as long as it fails in the same way. Prints the smallest list
     /// of faults found, and saves it for `replay --schedule`.
     Shrink(ShrinkArguments),
     /// Runs each seed twice and compares the traces.

@@ -54,6 +54,7 @@ pub use self::arguments::Command;
 pub use self::panics::catch;
 pub use self::progress::Progress;
 pub use self::scenario::{Nodes, Options, Outcome, Scenario};
+pub use self::shrink::{Smallest, smallest};
 pub use self::simulated::{Simulated, run_simulation};
 pub use self::workers::{Finished, Order, for_each_seed, run_seed};
 pub use crate::stopwatch::Stopwatch;

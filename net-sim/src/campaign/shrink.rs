@@ -5,14 +5,14 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use crate::cluster::OperationId;
-use crate::faults::{FaultEvent, FaultSchedule};
+use crate::faults::{FaultSchedule, LinkFaults};
 use crate::shrink::{fewest, kind_of};
 
-use super::arguments::{Shape, ShrinkArguments};
+use super::arguments::ShrinkArguments;
 use super::schedule::Schedule;
 use super::workers::run_seed;
 use super::{Campaign, Misuse};
-use super::{Options, Outcome, Scenario};
+use super::{Options, Scenario};
 
 /// Makes the failure of one seed smaller. `false`, as it has failed.
 pub(super) fn shrink(
@@ -22,14 +22,22 @@ pub(super) fn shrink(
     out: &mut impl Write,
 ) -> io::Result<Result<bool, Misuse>> {
     for &scenario in selected {
-        let smallest = match smallest(scenario, arguments) {
+        let options = arguments.shape.options();
+        let smallest = match smallest(scenario, arguments.seed, &options, arguments.runs) {
             Ok(smallest) => smallest,
             Err(misuse) => return Ok(Err(misuse)),
         };
         let file = arguments.output.clone().unwrap_or_else(|| {
             PathBuf::from(format!("{}-{}.json", scenario.name(), arguments.seed))
         });
-        if let Err(misuse) = smallest.schedule.save(&file) {
+        let schedule = Schedule {
+            scenario: scenario.name().to_owned(),
+            seed: arguments.seed,
+            shape: arguments.shape,
+            operations: smallest.allowing(smallest.operations.clone()),
+            faults: smallest.faults.clone(),
+        };
+        if let Err(misuse) = schedule.save(&file) {
             return Ok(Err(misuse));
         }
         print(scenario, arguments, &smallest, out)?;
@@ -45,13 +53,33 @@ pub(super) fn shrink(
     Ok(Ok(false))
 }
 
-/// What was found.
-struct Smallest {
-    schedule: Schedule,
-    cause: String,
-    faults_before: usize,
-    operations_before: usize,
-    runs: u32,
+/// The least with which a seed was seen to fail.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Smallest {
+    /// The faults that are left, for [`Options::faults`].
+    pub faults: FaultSchedule,
+    /// The operations that are left, for [`Options::operations`].
+    pub operations: BTreeSet<OperationId>,
+    /// How the run fails with these.
+    pub cause: String,
+    /// How many faults the seed had drawn.
+    pub faults_before: usize,
+    /// How many operations it had begun.
+    pub operations_before: usize,
+    /// How many runs the search took.
+    pub runs: u32,
+}
+
+impl Smallest {
+    /// These operations and no others; all, where the first run has named none, as when a panic has taken its outcome along.
+    fn allowing(&self, operations: BTreeSet<OperationId>) -> Option<BTreeSet<OperationId>> {
+        (self.operations_before > 0).then_some(operations)
+    }
+
+    fn size(&self) -> usize {
+        self.faults.events.len() + self.operations.len()
+    }
 }
 
 fn print(
@@ -60,134 +88,158 @@ fn print(
     smallest: &Smallest,
     out: &mut impl Write,
 ) -> io::Result<()> {
-    let schedule = &smallest.schedule;
     writeln!(
         out,
         "{} seed {}: {} of {} faults and {} of {} operations are left after {} runs",
         scenario.name(),
         arguments.seed,
-        schedule.faults.events.len(),
+        smallest.faults.events.len(),
         smallest.faults_before,
-        (schedule.operations.as_ref()).map_or(0, BTreeSet::len),
+        smallest.operations.len(),
         smallest.operations_before,
         smallest.runs,
     )?;
-    write!(out, "{}", schedule.faults)?;
+    write!(out, "{}", smallest.faults)?;
     writeln!(out, "failed: {}", smallest.cause)
 }
 
-fn smallest(scenario: &dyn Scenario, arguments: &ShrinkArguments) -> Result<Smallest, Misuse> {
-    let (name, seed) = (scenario.name(), arguments.seed);
+/// Looks for the fewest faults and operations with which `seed` fails in the same way, in `runs_max` runs at most.
+///
+/// # Errors
+/// Where the seed passes, the scenario takes no other faults than its own, or the recorded faults do not bring the failure back.
+pub fn smallest(
+    scenario: &dyn Scenario,
+    seed: u64,
+    options: &Options,
+    runs_max: u32,
+) -> Result<Smallest, Misuse> {
+    let name = scenario.name();
     if !scenario.takes_faults() {
         return Err(Misuse::FixedFaults { scenario: name });
     }
-    let options = arguments.shape.options();
-    let drawn = run_seed(scenario, seed, &options);
+    let drawn = run_seed(scenario, seed, options);
     let Some(cause) = drawn.failure else {
         return Err(Misuse::Passes {
             scenario: name,
             seed,
         });
     };
-    let recorded = FaultSchedule::from_recorded(&drawn.faults);
+    let faults = FaultSchedule::from_recorded(&drawn.faults);
+    let operations: BTreeSet<OperationId> = drawn.operations.iter().copied().collect();
     let mut search = Search {
         scenario,
         seed,
-        shape: arguments.shape,
-        links: recorded.clone(),
+        options,
         kind: kind_of(&cause),
-        operations: None,
-        cause: cause.clone(),
-        runs: 0,
-        runs_max: arguments.runs,
+        runs_max,
+        found: Smallest {
+            faults: faults.clone(),
+            faults_before: faults.events.len(),
+            operations_before: operations.len(),
+            operations: operations.clone(),
+            cause: cause.clone(),
+            runs: 0,
+        },
+        begun: drawn.operations,
     };
-    let mut events = recorded.events.clone();
-    if !search.fails(&events) {
+    if !search.fails(faults, operations) {
         return Err(Misuse::NotReproduced {
             scenario: name,
             seed,
             drawn: cause,
         });
     }
-    events = search.fewer_faults(events);
-    let operations_before = drawn.operations.len();
-    if operations_before > 0 {
-        search.fewer_operations(&events, drawn.operations);
-        // With fewer operations, other faults may do nothing any more.
-        events = search.fewer_faults(events);
+    // With fewer operations, faults may do nothing any more, and the other way round.
+    let mut patience = PATIENCE_FIRST;
+    loop {
+        let before = search.found.size();
+        search.calm_links();
+        search.fewer_operations(patience);
+        search.fewer_faults(patience);
+        if search.found.size() == before {
+            // Parts of all sizes, down to single ones, are about twice as many as there are things.
+            if patience > 3 * before {
+                return Ok(search.found);
+            }
+            patience *= 4;
+        }
     }
-    Ok(Smallest {
-        schedule: Schedule {
-            scenario: name.to_owned(),
-            seed,
-            shape: arguments.shape,
-            operations: search.operations.clone(),
-            faults: search.schedule(&events),
-        },
-        cause: search.cause,
-        faults_before: recorded.events.len(),
-        operations_before,
-        runs: search.runs,
-    })
+}
+
+/// After so many runs in a row that pass, the search turns from operations to faults or back. It gets more patient where neither helps.
+const PATIENCE_FIRST: usize = 32;
+
+/// As [`fewest`], but gives up after `patience` runs in a row that pass.
+fn fewer<T: Clone>(all: Vec<T>, patience: usize, mut fails: impl FnMut(&[T]) -> bool) {
+    let mut passed = 0;
+    fewest(all, |left| {
+        let fails = passed < patience && fails(left);
+        passed = if fails { 0 } else { passed + 1 };
+        fails
+    });
 }
 
 struct Search<'a> {
     scenario: &'a dyn Scenario,
     seed: u64,
-    shape: Shape,
-    /// For how the network is at first.
-    links: FaultSchedule,
+    options: &'a Options,
     kind: String,
-    operations: Option<BTreeSet<OperationId>>,
-    /// Of the last run that failed as it should.
-    cause: String,
-    runs: u32,
     runs_max: u32,
+    /// The last run that failed as it should.
+    found: Smallest,
+    /// The operations of that run, in the order in which they began.
+    begun: Vec<OperationId>,
 }
 
 impl Search<'_> {
-    fn schedule(&self, events: &[FaultEvent]) -> FaultSchedule {
-        FaultSchedule {
-            links: self.links.links,
-            events: events.to_vec(),
-        }
-    }
-
-    /// Whether the seed fails in the same way with these faults. `false` once there were too many runs.
-    fn fails(&mut self, events: &[FaultEvent]) -> bool {
-        if self.runs >= self.runs_max {
+    /// Whether the seed fails in the same way with these; the search then goes on from them. `false` once there were too many runs.
+    fn fails(&mut self, faults: FaultSchedule, operations: BTreeSet<OperationId>) -> bool {
+        if self.found.runs >= self.runs_max {
             return false;
         }
-        self.runs += 1;
+        self.found.runs += 1;
         let options = Options {
-            faults: Some(self.schedule(events)),
-            operations: self.operations.clone(),
-            ..self.shape.options()
+            faults: Some(faults.clone()),
+            operations: self.found.allowing(operations),
+            ..self.options.clone()
         };
-        let Outcome { failure, .. } = run_seed(self.scenario, self.seed, &options);
-        let same = failure.filter(|cause| kind_of(cause) == self.kind);
-        let fails = same.is_some();
-        if let Some(cause) = same {
-            self.cause = cause;
-        }
-        fails
+        let outcome = run_seed(self.scenario, self.seed, &options);
+        let Some(cause) = outcome.failure.filter(|cause| kind_of(cause) == self.kind) else {
+            return false;
+        };
+        self.found.cause = cause;
+        self.found.faults = faults;
+        self.found.operations = outcome.operations.iter().copied().collect();
+        self.begun = outcome.operations;
+        true
     }
 
-    fn fewer_faults(&mut self, events: Vec<FaultEvent>) -> Vec<FaultEvent> {
-        fewest(events, |events| self.fails(events))
+    /// Tries a network that draws nothing. Where latencies and losses are drawn, one packet less changes the fate of all later ones, and the
+    /// failure goes away with operations that it has nothing to do with.
+    fn calm_links(&mut self) {
+        let mut faults = self.found.faults.clone();
+        faults.links = LinkFaults::constant(faults.links.latency.mean);
+        if faults != self.found.faults {
+            self.fails(faults, self.found.operations.clone());
+        }
+    }
+
+    fn fewer_faults(&mut self, patience: usize) {
+        let FaultSchedule { links, events } = self.found.faults.clone();
+        fewer(events, patience, |left| {
+            let events = left.to_vec();
+            self.fails(
+                FaultSchedule { links, events },
+                self.found.operations.clone(),
+            )
+        });
     }
 
     /// Lets the clients begin no operation that the failure does not need.
-    fn fewer_operations(&mut self, events: &[FaultEvent], begun: Vec<OperationId>) {
-        let needed = fewest(begun, |left| {
-            let before = self.operations.replace(left.iter().copied().collect());
-            let fails = self.fails(events);
-            if !fails {
-                self.operations = before;
-            }
-            fails
+    fn fewer_operations(&mut self, patience: usize) {
+        fewer(self.begun.clone(), patience, |left| {
+            self.fails(self.found.faults.clone(), left.iter().copied().collect())
         });
-        self.operations = Some(needed.into_iter().collect());
     }
 }
 
@@ -196,12 +248,12 @@ mod tests {
     use std::ffi::OsString;
 
     use crate::NodeIndex;
-    use crate::faults::{Churn, Fault, FaultPlan};
+    use crate::faults::{Churn, Fault, FaultEvent, FaultPlan};
     use crate::rng::Streams;
     use crate::time::SimTime;
     use std::time::Duration;
 
-    use super::super::{Nodes, answer};
+    use super::super::{Nodes, Outcome, answer};
     use super::*;
 
     /// Fails where a crash of `n1` comes before a pause of `n2`, and three of the operations take place. The faults

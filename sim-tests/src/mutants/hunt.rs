@@ -7,8 +7,9 @@ use std::time::Duration;
 use smalti_core::protocol::Mutant;
 use smalti_sim::Seeds;
 use smalti_sim::campaign::{
-    Misuse, Options, Order, Progress, Scenario, Stopwatch, for_each_seed, run_seed,
+    Misuse, Options, Order, Progress, Scenario, Stopwatch, for_each_seed, run_seed, smallest,
 };
+use smalti_sim::shrink::kind_of;
 
 use super::{Mutants, misuse};
 
@@ -26,6 +27,11 @@ const VERSIONS: &str = "versions";
 const APART: u64 = 10_000_000;
 /// A mutant counts as shown where so many of ten starts show it.
 const SHOWN_OF_TEN: u64 = 9;
+/// A failure with no more faults, and no more operations, can be read.
+const FAULTS_MAX: usize = 10;
+const OPERATIONS_MAX: usize = 20;
+/// Runs to shrink one failure. Where they are not enough, the next seed that fails is the better bet.
+const SHRINK_RUNS: u32 = 250;
 
 /// A mutant that is looked for.
 #[derive(Clone, Copy)]
@@ -148,7 +154,6 @@ pub fn mutants(
     }
     let starts = arguments.starts.get();
     let hunts = Seeds::first_ones(chosen.len() as u64 * starts);
-    let budget = Duration::from_secs_f64(arguments.minutes * 60.0);
     let mut found: Vec<Hunt> = Vec::new();
     for_each_seed(
         &hunts,
@@ -161,7 +166,7 @@ pub fn mutants(
                 scenario,
                 ..
             } = chosen[mutant];
-            hunt(scenarios[scenario], mutant, breaks, start, budget)
+            hunt(scenarios[scenario], mutant, breaks, start, arguments)
         },
         |finished| {
             let hunt = finished.result;
@@ -227,8 +232,9 @@ fn hunt(
     number: usize,
     mutant: Mutant,
     start: u64,
-    budget: Duration,
+    arguments: &Mutants,
 ) -> Hunt {
+    let budget = Duration::from_secs_f64(arguments.minutes * 60.0);
     let options = Options {
         mutant: Some(mutant),
         ..Options::default()
@@ -245,6 +251,8 @@ fn hunt(
                 run_seed(scenario, seed, &options).trace.hash(),
             );
             (first != second).then(|| "the same seed gave two traces".to_owned())
+        } else if arguments.shrink {
+            small_failure(scenario, seed, &options)
         } else {
             run_seed(scenario, seed, &options).failure
         };
@@ -259,6 +267,29 @@ fn hunt(
             };
         }
     }
+}
+
+/// How the seed fails, where that can be made small.
+fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Option<String> {
+    let found = smallest(scenario, seed, options, SHRINK_RUNS).ok()?;
+    let (faults, operations) = (found.faults.events.len(), found.operations.len());
+    if faults > FAULTS_MAX || operations > OPERATIONS_MAX {
+        return None;
+    }
+    // What was left out, such as a restart, must not be the reason why the run fails so.
+    let unmutated = Options {
+        faults: Some(found.faults),
+        operations: Some(found.operations),
+        ..Options::default()
+    };
+    let without = run_seed(scenario, seed, &unmutated).failure;
+    let is_of_mutant = without.is_none_or(|cause| kind_of(&cause) != kind_of(&found.cause));
+    is_of_mutant.then(|| {
+        format!(
+            "{faults} faults and {operations} operations: {}",
+            found.cause
+        )
+    })
 }
 
 /// What is found in a mutant counts only where the same seed finds nothing without it.

@@ -33,6 +33,10 @@ pub struct Mutants {
     #[arg(long, value_name = "MINUTES", default_value_t = 10.0)]
     pub(super) minutes: f64,
 
+    /// A mutant counts as shown only by a failure that was shrunk to at most 10 faults and 20 operations
+    #[arg(long)]
+    pub(super) shrink: bool,
+
     /// How many run at the same time [default: one for each processor]
     #[arg(long, short, value_name = "N")]
     pub(super) jobs: Option<NonZeroUsize>,
@@ -46,6 +50,7 @@ impl Mutants {
             format!("--starts={}", self.starts),
             format!("--minutes={}", self.minutes),
         ];
+        words.extend(self.shrink.then(|| "--shrink".to_owned()));
         words.extend(self.jobs.map(|jobs| format!("--jobs={jobs}")));
         words.extend(self.mutant.iter().map(|name| format!("--mutant={name}")));
         words

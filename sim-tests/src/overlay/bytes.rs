@@ -51,6 +51,7 @@ impl Sink {
 impl Flavor for Sink {
     type Output = (u64, usize);
 
+    #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
         self.word |= u64::from(byte) << (8 * self.filled);
         self.filled += 1;

@@ -15,6 +15,7 @@ use smalti_sim::time::SimTime;
 use super::checks::{agreement, connectedness, observe};
 use super::network::{Network, Overlay};
 use super::rare;
+use super::reduced::{as_recorded, keep_allowed, left_paused};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-churn`.
@@ -61,10 +62,6 @@ impl Scenario for Churn {
         rare::ALL
     }
 
-    fn takes_faults(&self) -> bool {
-        false
-    }
-
     fn has_whole_nodes(&self) -> bool {
         false
     }
@@ -72,13 +69,17 @@ impl Scenario for Churn {
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let nodes = options.nodes(self.nodes());
         let streams = Streams::new(seed);
-        let plan = Plan::draw(&streams, nodes);
+        let mut plan = Plan::draw(&streams, nodes);
+        let operations = keep_allowed(&mut plan.steps, options, |(_, step)| step.subject());
         let network = Network::new(&streams, nodes, BOOTSTRAP, plan.config.clone());
         let mut world = World::new(seed, network.watching_all(nodes));
         world.trace_mut().record_lines(options.lines.clone());
-        let mut schedule = plan
-            .faults
-            .schedule(&streams, nodes, SimTime::from(TROUBLE));
+        let drawn = || {
+            plan.faults
+                .schedule(&streams, nodes, SimTime::from(TROUBLE))
+        };
+        let mut schedule = options.faults.clone().unwrap_or_else(drawn);
+        let faults = as_recorded(&schedule);
         // Nodes come one by one, each with its clock.
         let is_clock = |event: &mut FaultEvent| {
             event.at == SimTime::ZERO && matches!(event.fault, Fault::Drift(..) | Fault::Jump(..))
@@ -89,12 +90,20 @@ impl Scenario for Churn {
             .map(|event| event.fault)
             .collect();
         world.add_faults(&schedule);
-        observe(world, plan.describe(), |world, measured| {
+        let outcome = observe(world, plan.describe(), |world, measured| {
             plan.carry_out(world, &clocks);
             world.run_until(SimTime::from(TROUBLE));
             world.apply(Fault::RepairAll);
+            for node in left_paused(&schedule) {
+                world.apply(Fault::Resume(node));
+            }
             settled(world, &plan.config, measured)
-        })
+        });
+        Outcome {
+            faults,
+            operations,
+            ..outcome
+        }
     }
 }
 
@@ -264,6 +273,14 @@ fn draw_steps(rng: &mut ChaCha8Rng, nodes: u32) -> Vec<(SimTime, Step)> {
 }
 
 impl Step {
+    /// The node that the step harms, where a run can do without it. The steps that end a harm do nothing without it.
+    const fn subject(self) -> Option<NodeIndex> {
+        match self {
+            Self::Leave(node) | Self::Crash(node) | Self::RolledBack(node, _) => Some(node),
+            Self::Join | Self::End(_) | Self::PutRight(_) => None,
+        }
+    }
+
     /// `clocks` tells how the clocks of nodes are off from the start, and `off_by` takes note of
     /// how far they were set back since.
     fn carry_out(

@@ -8,6 +8,7 @@ mod gossip;
 mod membership;
 mod network;
 mod rare;
+mod reduced;
 mod scale;
 mod sessions;
 mod steady;

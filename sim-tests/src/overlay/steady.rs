@@ -14,6 +14,7 @@ use smalti_sim::time::SimTime;
 use super::checks::{agreement, connectedness, observe, settle};
 use super::network::{Network, Overlay};
 use super::rare;
+use super::reduced::{as_recorded, keep_allowed};
 use crate::{Nodes, Options, Outcome, Scenario};
 
 /// The scenario `overlay-steady`.
@@ -61,10 +62,6 @@ impl Scenario for Steady {
         ]
     }
 
-    fn takes_faults(&self) -> bool {
-        false
-    }
-
     fn has_whole_nodes(&self) -> bool {
         false
     }
@@ -72,17 +69,24 @@ impl Scenario for Steady {
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let nodes = options.nodes(self.nodes());
         let streams = Streams::new(seed);
-        let plan = Plan::draw(&mut streams.stream("plan"), nodes);
+        let mut plan = Plan::draw(&mut streams.stream("plan"), nodes);
+        let operations = keep_allowed(&mut plan.absences, options, |absence| Some(absence.node));
         let network = Network::new(&streams, nodes, 1, Config::default()).watching_all(nodes);
         let mut world = World::new(seed, network);
         world.trace_mut().record_lines(options.lines.clone());
-        world.add_faults(&FaultSchedule {
+        let schedule = options.faults.clone().unwrap_or(FaultSchedule {
             links: plan.links,
             events: Vec::new(),
         });
-        observe(world, plan.describe(), |world, measured| {
+        world.add_faults(&schedule);
+        let outcome = observe(world, plan.describe(), |world, measured| {
             plan.carry_out(world, measured)
-        })
+        });
+        Outcome {
+            faults: as_recorded(&schedule),
+            operations,
+            ..outcome
+        }
     }
 }
 
