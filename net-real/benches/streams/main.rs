@@ -1,11 +1,12 @@
 //! What streams cost, beside bare quinn that carries the same bytes in writes of 64 KiB over the same transport
-//! settings: throughput one to one and one to four, one-way latency, many consumers of which one takes nothing, and
+//! settings: throughput one to one and one to four, also beside NATS where `nats-server` is on the path; one-way latency, many consumers of which one takes nothing, and
 //! memory, and what a history costs.
 //! `cargo bench -p smalti --bench streams [throughput|latency|crowd|memory|history]`
 
 mod crowd;
 mod history;
 mod memory;
+mod nats;
 #[path = "../common/process.rs"]
 mod process;
 #[path = "../common/processor.rs"]
@@ -27,7 +28,7 @@ use smalti_core::runtime::{Alpn, Endpoint, EndpointConfig};
 const PROTOCOL: Alpn = Alpn::new("/bench/1");
 const WRITE_LEN: usize = 64 * 1_024;
 const HEADER_LEN: usize = 4;
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 7;
 
 fn main() {
     let modes = ["throughput", "latency", "crowd", "memory", "history"];
@@ -48,28 +49,44 @@ fn main() {
     }
 }
 
+/// Prints the table of the book. Each round measures all systems, one after the other, so that a slow minute of the machine is slow for all.
 fn throughput() {
+    let nats = nats::Server::start()
+        .inspect_err(|error| {
+            println!("NATS is left out, since `nats-server` cannot be started: {error}");
+        })
+        .ok();
     println!(
-        "{:>7} {:>3} {:>4} {:>14} {:>12} {:>14} {:>7}",
-        "bytes", "to", "by", "messages/s", "MB/s", "quinn MB/s", "ratio"
+        "Thousands of messages that arrive each second: the median of {ROUNDS} rounds, and their range.\n"
     );
-    for (len, messages) in [(64, 3_000_000), (1_024, 500_000), (65_536, 15_000)] {
-        for (consumers, calls) in [(1, Calls::One), (1, Calls::Many), (4, Calls::Many)] {
-            let messages = messages / consumers;
-            let streams = median(|| run(streams(len, messages, consumers, calls)));
-            let quinn = median(|| run(quinn(len, messages, consumers)));
-            let delivered = (messages * consumers) as f64;
-            let megabytes = delivered * len as f64 / 1e6;
+    println!(
+        "| bytes | consumers | Smalti, one by one | Smalti, many at once | bare quinn | NATS | many at once, % of quinn | its processor time, ns for each |"
+    );
+    println!("|{}", " --- |".repeat(8));
+    for (len, delivered) in [(64, 4_000_000), (1_024, 500_000), (65_536, 10_000)] {
+        for consumers in [1, 4] {
+            let messages = delivered / consumers;
+            let rate = |time: Duration| delivered as f64 / time.as_secs_f64() / 1e3;
+            let mut columns: [Vec<f64>; 6] = Default::default();
+            let [of_one, of_many, of_quinn, of_nats, shares, costs] = &mut columns;
+            for _ in 0..ROUNDS {
+                of_one.push(rate(run(streams(len, messages, consumers, Calls::One))));
+                let before = processor::processor_time();
+                let many = rate(run(streams(len, messages, consumers, Calls::Many)));
+                let cost = processor::processor_time() - before;
+                let bare = rate(run(quinn(len, messages, consumers)));
+                of_many.push(many);
+                of_quinn.push(bare);
+                of_nats.extend(
+                    nats.as_ref()
+                        .map(|nats| rate(nats.carry(len, messages, consumers))),
+                );
+                shares.push(100.0 * many / bare);
+                costs.push(cost.as_nanos() as f64 / delivered as f64);
+            }
             println!(
-                "{len:>7} {consumers:>3} {:>4} {:>14.0} {:>12.0} {:>14.0} {:>6.0}%",
-                match calls {
-                    Calls::One => "one",
-                    Calls::Many => "many",
-                },
-                delivered / streams.as_secs_f64(),
-                megabytes / streams.as_secs_f64(),
-                megabytes / quinn.as_secs_f64(),
-                100.0 * quinn.as_secs_f64() / streams.as_secs_f64(),
+                "| {len} | {consumers} | {} |",
+                columns.map(median_and_range).join(" | ")
             );
         }
     }
@@ -125,10 +142,15 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     runtime.expect("tokio starts").block_on(future)
 }
 
-fn median(mut measure: impl FnMut() -> Duration) -> Duration {
-    let mut times: Vec<Duration> = (0..ROUNDS).map(|_| measure()).collect();
-    times.sort_unstable();
-    times[ROUNDS / 2]
+fn median_and_range(mut figures: Vec<f64>) -> String {
+    figures.sort_by(f64::total_cmp);
+    match figures[..] {
+        [least, .., most] => format!(
+            "{:.0} ({least:.0} to {most:.0})",
+            figures[figures.len() / 2]
+        ),
+        _ => "not measured".to_owned(),
+    }
 }
 
 fn loopback() -> SocketAddr {

@@ -1,0 +1,105 @@
+//! The same messages through a `nats-server` on loopback, without TLS and without JetStream.
+//!
+//! The clients do the least that the protocol takes: the publisher writes a prepared buffer of many messages, and subscribers count bytes. A client
+//! library would cost more, so that this is the most that the server gives.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use super::WRITE_LEN;
+
+/// Writes by which the publisher is ahead of a subscriber, at most: the server drops those that lag too far.
+const WRITES_AHEAD: usize = 128;
+
+/// A server, which ends when this is dropped.
+pub(crate) struct Server {
+    process: Child,
+    address: String,
+}
+
+impl Server {
+    /// Starts the `nats-server` of the path, on a free port.
+    pub(crate) fn start() -> io::Result<Self> {
+        let process = Command::new("nats-server")
+            .args(["--addr", "127.0.0.1", "--port", "-1"])
+            .stderr(Stdio::piped())
+            .spawn()?;
+        let mut server = Self {
+            process,
+            address: String::new(),
+        };
+        let log = server.process.stderr.as_mut().expect("it is piped");
+        for line in BufReader::new(log).lines() {
+            if let Some((_, address)) = line?.split_once("client connections on ") {
+                server.address = address.trim().to_owned();
+                return Ok(server);
+            }
+        }
+        Err(io::Error::other("it has ended before it listened"))
+    }
+
+    /// A client whose `commands` the server has carried out.
+    fn client(&self, commands: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(&self.address).expect("the server listens");
+        stream.set_nodelay(true).expect("it is TCP");
+        write!(
+            stream,
+            "CONNECT {{\"verbose\":false}}\r\n{commands}PING\r\n"
+        )
+        .expect("open");
+        let mut lines = BufReader::new(&stream).lines();
+        assert!(lines.any(|line| line.expect("open") == "PONG"));
+        stream
+    }
+
+    /// How long it takes until each consumer has all messages.
+    pub(crate) fn carry(&self, len: usize, messages: usize, consumers: usize) -> Duration {
+        let message = [
+            format!("PUB s {len}\r\n").as_bytes(),
+            &vec![7; len],
+            b"\r\n",
+        ]
+        .concat();
+        let delivered_len = format!("MSG s 1 {len}\r\n\r\n").len() + len;
+        let at_once = (WRITE_LEN / message.len()).max(1);
+        let batch = message.repeat(at_once);
+        let subscribers: Vec<_> = (0..consumers).map(|_| self.client("SUB s 1\r\n")).collect();
+        let mut publisher = self.client("");
+        let started = Instant::now();
+        std::thread::scope(|scope| {
+            let mut expecting = Vec::new();
+            for mut subscriber in subscribers {
+                let (expect, expected) = mpsc::sync_channel::<usize>(WRITES_AHEAD);
+                expecting.push(expect);
+                scope.spawn(move || {
+                    let mut buffer = vec![0; at_once * delivered_len];
+                    for count in expected {
+                        let read = subscriber.read_exact(&mut buffer[..count * delivered_len]);
+                        read.expect("the server keeps its subscriber");
+                    }
+                });
+            }
+            for first in (0..messages).step_by(at_once) {
+                let count = at_once.min(messages - first);
+                publisher
+                    .write_all(&batch[..count * message.len()])
+                    .expect("open");
+                for expect in &expecting {
+                    expect.send(count).expect("the subscriber reads");
+                }
+            }
+        });
+        started.elapsed()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // Fails only where it has ended already.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}

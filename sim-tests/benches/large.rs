@@ -1,0 +1,194 @@
+//! How a network of whole nodes grows, in the simulator: a stream for every 10 nodes and a group for every 20, so that 1,000 nodes have 100 streams
+//! and 50 groups. All nodes start at once, and know one address.
+//! `cargo bench -p smalti-sim-tests --bench large [-- NODES..]`, with the sizes in rising order; by default 10, 100 and 1,000.
+
+#[path = "../../net-real/benches/common/process.rs"]
+mod process;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::SinkExt;
+use smalti_core::collections::Map;
+use smalti_core::{Network, StoreId, Tag};
+use smalti_sim::campaign::Stopwatch;
+use smalti_sim::{AppResult, Control, Simulation};
+
+use self::process::resident;
+
+/// Nodes of a stream: one produces, the others consume.
+const STREAM: usize = 10;
+/// Of so many nodes, [`MEMBERS`] share a map.
+const GROUP_EVERY: usize = 20;
+const MEMBERS: usize = 5;
+/// The time between two messages of a stream, and between two writes to a map.
+const PACE: Duration = Duration::from_secs(1);
+/// How long the network is measured once all works: each node announces itself once, on average.
+const STEADY: Duration = Duration::from_secs(15);
+
+/// How many nodes have come how far.
+#[derive(Default)]
+struct Board {
+    know_all: Cell<usize>,
+    stream: Cell<usize>,
+    have_written: Cell<usize>,
+    saw_change: Cell<usize>,
+    last: Cell<Option<Network>>,
+}
+
+fn main() {
+    // Cargo adds an argument of its own.
+    let asked = std::env::args().skip(1).filter(|it| it != "--bench");
+    let size = |text: String| {
+        text.parse()
+            .ok()
+            .filter(|nodes| *nodes > 0 && nodes % STREAM == 0)
+    };
+    let mut sizes: Vec<usize> = asked
+        .map(|it| size(it).expect("sizes are multiples of 10"))
+        .collect();
+    if sizes.is_empty() {
+        sizes = vec![10, 100, 1_000];
+    }
+    let memory = resident();
+    for nodes in sizes {
+        println!(
+            "{nodes} nodes, {} streams, {} groups",
+            nodes / STREAM,
+            nodes.div_ceil(GROUP_EVERY)
+        );
+        let board = Rc::new(Board::default());
+        let mut simulation = Simulation::new(1);
+        let last = simulation.peer_id(&name(nodes - 1));
+        for number in 0..nodes {
+            let board = board.clone();
+            simulation = simulation.service(&name(number), move |network| {
+                let board = board.clone();
+                async move {
+                    if number == nodes - 1 {
+                        board.last.set(Some(network.clone()));
+                    }
+                    let watch = async {
+                        let mut catalog = network.discovery().catalog_watch();
+                        catalog.wait_for(|it| it.peers_count() == nodes - 1).await?;
+                        board.know_all.update(|count| count + 1);
+                        catalog
+                            .wait_for(|it| {
+                                it.get(&last).is_some_and(|entry| !entry.tags().is_empty())
+                            })
+                            .await?;
+                        board.saw_change.update(|count| count + 1);
+                        Ok(())
+                    };
+                    let (stream, share) = (
+                        stream(&network, number, &board),
+                        share(&network, number, &board),
+                    );
+                    futures_util::future::try_join3(watch, stream, share)
+                        .await
+                        .map(drop)
+                }
+            });
+        }
+        let simulation =
+            simulation.script(move |control| measure(control, nodes, board.clone(), memory));
+        if let Err(error) = simulation.run() {
+            panic!("{error}");
+        }
+    }
+}
+
+fn name(number: usize) -> String {
+    format!("n{number}")
+}
+
+/// Produces or consumes the stream of a node.
+async fn stream(network: &Network, number: usize, board: &Board) -> AppResult {
+    let (streams, id) = (network.streams(), format!("stream {}", number / STREAM));
+    if number % STREAM == STREAM - 1 {
+        let mut producer = streams.producer::<u64>().with_stream_id(&*id).build()?;
+        board.stream.update(|count| count + 1);
+        loop {
+            producer.when().subscribed().await;
+            producer.send(7).await?;
+            network.clock().sleep(PACE).await;
+        }
+    }
+    let mut consumer = streams.consumer::<u64>().with_stream_id(&*id).build()?;
+    consumer.recv().await.ok_or("the stream has ended")?;
+    board.stream.update(|count| count + 1);
+    while consumer.recv().await.is_some() {}
+    Ok(())
+}
+
+/// Writes to the map of a node, where it has one.
+async fn share(network: &Network, number: usize, board: &Board) -> AppResult {
+    if number % GROUP_EVERY >= MEMBERS {
+        return Ok(());
+    }
+    let id = StoreId::from(&*format!("map {}", number / GROUP_EVERY));
+    let map = Map::<usize, u64>::online_writer(network, id).await?;
+    map.insert(number, 0).await?;
+    board.have_written.update(|count| count + 1);
+    for value in 1.. {
+        network.clock().sleep(PACE * MEMBERS as u32).await;
+        map.insert(number, value).await?;
+    }
+    Ok(())
+}
+
+/// Prints each figure as soon as it is known. `memory` is what the process took without any node, in KiB.
+async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) {
+    let reached = async |what: &str, count: &Cell<usize>, all: usize| {
+        let begun = control.elapsed();
+        control.wait_until(|| count.get() == all).await;
+        println!("  {what} after {:.2?}", control.elapsed() - begun);
+    };
+    let sent = || -> Vec<u64> {
+        (0..nodes)
+            .map(|number| control.bytes_sent(&name(number)))
+            .collect()
+    };
+    futures_util::future::join3(
+        reached("each node knows all others", &board.know_all, nodes),
+        reached("each consumer has a message", &board.stream, nodes),
+        reached(
+            "each member has written",
+            &board.have_written,
+            nodes.div_ceil(GROUP_EVERY) * MEMBERS,
+        ),
+    )
+    .await;
+    println!("  sent until then: {}", spread(sent(), 1.0, "kB"));
+
+    control.sleep(STEADY / 2).await;
+    let (before, stopwatch) = (sent(), Stopwatch::start());
+    control.sleep(STEADY).await;
+    let busy = stopwatch.processor_time().div_duration_f64(STEADY) / nodes as f64;
+    let since = sent()
+        .into_iter()
+        .zip(before)
+        .map(|(now, before)| now - before);
+    println!(
+        "  sent from then on: {}",
+        spread(since.collect(), STEADY.as_secs_f64(), "kB/s")
+    );
+    println!(
+        "  each node, with its share of the simulator: {:.3} % of a core, {:.0} KiB",
+        100.0 * busy,
+        (resident() - memory) / nodes as f64
+    );
+
+    let last = board.last.take().expect("all nodes have started");
+    let tagged = last.discovery().add_tags([Tag::from("new")]).await;
+    tagged.expect("the node runs");
+    reached("each node knows of a new tag", &board.saw_change, nodes).await;
+}
+
+/// What nodes have sent, in thousands of bytes, divided by `per`.
+fn spread(bytes: Vec<u64>, per: f64, unit: &str) -> String {
+    let mean = bytes.iter().sum::<u64>() as f64 / bytes.len() as f64 / 1e3 / per;
+    let most = bytes.into_iter().max().unwrap_or(0) as f64 / 1e3 / per;
+    format!("{mean:.1} {unit} by each node, {most:.1} {unit} by the busiest")
+}
