@@ -116,10 +116,13 @@ async fn a_scrape_has_what_is_documented_and_nothing_else() {
     assert!(prices("smalti_group_strong_read_seconds_count") >= 1.0);
     assert!(value(&scraped, "smalti_disk_write_seconds_count") > 0.0);
     assert_eq!(value(&scraped, "smalti_peers"), 1.0);
+    // A message is counted right after it is handed to the consumer, and its delay last.
+    let delays = "smalti_stream_delay_seconds_count{stream=\"Trade\"}";
+    let counted = async { while value(&get(&second, "/metrics").await.1, delays) < 10.0 {} };
+    soon("the count of the last trade", counted).await;
     let (_, there) = get(&second, "/metrics").await;
     let consumed = "smalti_stream_messages_total{stream=\"Trade\",direction=\"consumed\"}";
     assert_eq!(value(&there, consumed), 10.0);
-    let delays = "smalti_stream_delay_seconds_count{stream=\"Trade\"}";
     assert_eq!(value(&there, delays), 10.0);
 
     if let Some(file) = std::env::var_os("SCRAPE_TO") {
