@@ -10,8 +10,7 @@ use smalti::{Network, NetworkBuilder, QuicRuntime};
 
 use crate::router::{Lets, Router};
 
-/// On a busy machine the first attempts at a straight way may be over before the routers allow one. The next comes after 30 s.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_secs(60);
 /// The time between two messages while the test waits, so that it leaves the processor to others.
 const PACE: Duration = Duration::from_millis(20);
 
@@ -66,7 +65,7 @@ async fn nodes_reach_each_other_through_a_relay_until_they_find_a_straight_way()
                 assert_eq!(consumer.recv().await, Some(number));
             }
         };
-        pass(20).await;
+        pass(1_000).await;
         assert_eq!(a.straight.load(Ordering::Relaxed), 0);
 
         // From now on the routers are like most. Both ends ask each other for a straight way now and then.

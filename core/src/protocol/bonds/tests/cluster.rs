@@ -50,12 +50,12 @@ fn two_hundred_groups_share_their_links_and_their_heartbeats() {
         assert_eq!(world.node(index).machine.links(), 4);
     }
     let before = world.frames;
-    world.run(SECOND * 10);
+    world.run(SECOND * 60);
     let per_link = (world.frames - before) / 10;
     // Both ends ping four times a second, and answer once.
     assert!(
-        (73..109).contains(&per_link),
-        "{per_link} frames in ten seconds"
+        (440..650).contains(&per_link),
+        "{per_link} frames in a minute"
     );
     assert_mesh(&world, &numbers);
 }
