@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::SinkExt;
 use smalti_core::collections::Map;
-use smalti_core::{Network, StoreId, Tag};
+use smalti_core::{Network, PeerId, StoreId, Tag};
 use smalti_sim::campaign::Stopwatch;
 use smalti_sim::{AppResult, Control, Simulation};
 
@@ -64,31 +64,7 @@ fn main() {
         for number in 0..nodes {
             let board = board.clone();
             simulation = simulation.service(&name(number), move |network| {
-                let board = board.clone();
-                async move {
-                    if number == nodes - 1 {
-                        board.last.set(Some(network.clone()));
-                    }
-                    let watch = async {
-                        let mut catalog = network.discovery().catalog_watch();
-                        catalog.wait_for(|it| it.peers_count() == nodes - 1).await?;
-                        board.know_all.update(|count| count + 1);
-                        catalog
-                            .wait_for(|it| {
-                                it.get(&last).is_some_and(|entry| !entry.tags().is_empty())
-                            })
-                            .await?;
-                        board.saw_change.update(|count| count + 1);
-                        Ok(())
-                    };
-                    let (stream, share) = (
-                        stream(&network, number, &board),
-                        share(&network, number, &board),
-                    );
-                    futures_util::future::try_join3(watch, stream, share)
-                        .await
-                        .map(drop)
-                }
+                live(network, number, nodes, last, board.clone())
             });
         }
         let simulation =
@@ -101,6 +77,37 @@ fn main() {
 
 fn name(number: usize) -> String {
     format!("n{number}")
+}
+
+/// The application of one of `nodes`. The `last` of them gets a new tag in the end.
+async fn live(
+    network: Network,
+    number: usize,
+    nodes: usize,
+    last: PeerId,
+    board: Rc<Board>,
+) -> AppResult {
+    if number == nodes - 1 {
+        board.last.set(Some(network.clone()));
+    }
+    let all = futures_util::future::try_join3(
+        watch(&network, nodes, last, &board),
+        stream(&network, number, &board),
+        share(&network, number, &board),
+    );
+    all.await.map(drop)
+}
+
+/// Waits until a node knows all others, and then the new tag of the `last`.
+async fn watch(network: &Network, nodes: usize, last: PeerId, board: &Board) -> AppResult {
+    let mut catalog = network.discovery().catalog_watch();
+    catalog.wait_for(|it| it.peers_count() == nodes - 1).await?;
+    board.know_all.update(|count| count + 1);
+    catalog
+        .wait_for(|it| it.get(&last).is_some_and(|entry| !entry.tags().is_empty()))
+        .await?;
+    board.saw_change.update(|count| count + 1);
+    Ok(())
 }
 
 /// Produces or consumes the stream of a node.
@@ -186,7 +193,7 @@ async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) 
     reached("each node knows of a new tag", &board.saw_change, nodes).await;
 }
 
-/// What nodes have sent, in thousands of bytes, divided by `per`.
+/// The mean and the largest traffic of the nodes, in thousands of bytes, divided by `per`.
 fn spread(bytes: Vec<u64>, per: f64, unit: &str) -> String {
     let mean = bytes.iter().sum::<u64>() as f64 / bytes.len() as f64 / 1e3 / per;
     let most = bytes.into_iter().max().unwrap_or(0) as f64 / 1e3 / per;

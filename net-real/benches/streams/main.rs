@@ -49,7 +49,7 @@ fn main() {
     }
 }
 
-/// Prints the table of the book. Each round measures all systems, one after the other, so that a slow minute of the machine is slow for all.
+/// Prints a table in Markdown. Each round measures all systems, one after the other, so that a slow minute of the machine is slow for all.
 fn throughput() {
     let nats = nats::Server::start()
         .inspect_err(|error| {

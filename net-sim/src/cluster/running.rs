@@ -237,16 +237,12 @@ impl<'a> Running<'a> {
     }
 
     fn anything_runs(&self) -> bool {
-        let runs = |host: &HostState| host.awaited && !host.finished;
-        self.script.is_some() || self.run.lock().hosts.iter().any(runs)
+        self.script.is_some() || self.run.lock().hosts.iter().any(HostState::is_waited_for)
     }
 
     fn still_running(&self) -> Vec<String> {
         let state = self.run.lock();
-        let hosts = state
-            .hosts
-            .iter()
-            .filter(|host| host.awaited && !host.finished);
+        let hosts = state.hosts.iter().filter(|host| host.is_waited_for());
         let script = self.script.is_some().then(|| "script".to_owned());
         let named = |host: &HostState| match host.fenced {
             true => format!("{} (which is down)", host.name),

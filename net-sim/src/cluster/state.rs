@@ -99,6 +99,11 @@ pub(super) struct HostState {
 const POLLS_MAX: u32 = 100_000;
 
 impl HostState {
+    /// Whether the run still waits for its application to end.
+    pub(super) const fn is_waited_for(&self) -> bool {
+        self.awaited && !self.finished
+    }
+
     /// Notes that a task is polled. Gives whether that is of use: not where the host's tasks wait for the time without letting it pass.
     pub(super) fn may_poll(&mut self, now: SimTime) -> bool {
         let (at, polls) = &mut self.polled;

@@ -276,7 +276,7 @@ fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Optio
     if faults > FAULTS_MAX || operations > OPERATIONS_MAX {
         return None;
     }
-    // What was left out, such as a restart, must not be the reason why the run fails so.
+    // The mutant must be the cause of the failure, and not a restart or repair that shrinking has left out.
     let unmutated = Options {
         faults: Some(found.faults),
         operations: Some(found.operations),

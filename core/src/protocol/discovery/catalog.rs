@@ -72,7 +72,7 @@ impl Catalog {
     /// All visible peers but this node itself, in the order of their ids. A peer that is known by a
     /// signed entry and an unsigned one is given once, by the signed.
     pub fn peers(&self) -> impl Iterator<Item = &PeerEntry> {
-        self.iter().filter(|entry| Some(entry.id) != self.local)
+        self.iter().filter(|entry| !self.is_local(&entry.id))
     }
 
     /// Visible peers that speak for themselves, but this node.
@@ -80,7 +80,7 @@ impl Catalog {
         self.signed
             .values()
             .map(|record| &record.entry)
-            .filter(|entry| self.is_visible(entry) && Some(entry.id) != self.local)
+            .filter(|entry| self.is_visible(entry) && !self.is_local(&entry.id))
     }
 
     /// Peers that were put in by hand and have not spoken for themselves.

@@ -1,5 +1,6 @@
 //! What has been sent and not acknowledged: acknowledgements, losses, round trips and timers, after RFC 9002.
 
+use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
@@ -24,6 +25,19 @@ const GRANULARITY: Duration = Duration::from_millis(5);
 /// Doublings of the probe timeout, at most.
 const BACKOFF_MAX: u32 = 6;
 
+/// Removes the first packet that has one of these numbers. The packets are in the order of their numbers.
+fn take_first(
+    packets: &mut VecDeque<SentPacket>,
+    numbers: &RangeInclusive<u64>,
+) -> Option<SentPacket> {
+    let place = packets.partition_point(|packet| packet.number < *numbers.start());
+    if numbers.contains(&packets.get(place)?.number) {
+        packets.remove(place)
+    } else {
+        None
+    }
+}
+
 impl Connection {
     pub(in crate::link) fn rtt(&self) -> Duration {
         self.rtt.map_or(RTT_INITIAL, |(smoothed, _)| smoothed)
@@ -42,14 +56,8 @@ impl Connection {
         }
         let in_flight = self.in_flight;
         for &(first, last) in ranges.iter().filter(|(first, last)| first <= last) {
-            self.arrived_late(largest, first..=last);
-            let place = self.sent.partition_point(|packet| packet.number < first);
-            while self
-                .sent
-                .get(place)
-                .is_some_and(|packet| packet.number <= last)
-                && let Some(packet) = self.sent.remove(place)
-            {
+            self.arrived_late(largest, &(first..=last));
+            while let Some(packet) = take_first(&mut self.sent, &(first..=last)) {
                 self.in_flight -= packet.len;
                 if packet.number == largest {
                     self.measure(now.since(packet.at).saturating_sub(delay));
@@ -77,20 +85,11 @@ impl Connection {
     /// Takes note of acknowledgements of packets that were taken for lost: they were only out of order, and from now on
     /// such are waited for. Section 6.1.1 advises this; without it, a path whose latency varies would have almost
     /// everything sent twice.
-    fn arrived_late(&mut self, largest: u64, numbers: RangeInclusive<u64>) {
-        let place = self
-            .lost
-            .partition_point(|packet| packet.number < *numbers.start());
-        while self
-            .lost
-            .get(place)
-            .is_some_and(|packet| numbers.contains(&packet.number))
-            && let Some(SentPacket {
-                number, contents, ..
-            }) = self.lost.remove(place)
-        {
-            self.reordering = (largest - number + 1).clamp(self.reordering, REORDERING_PACKETS_MAX);
-            self.acknowledge_contents(contents);
+    fn arrived_late(&mut self, largest: u64, numbers: &RangeInclusive<u64>) {
+        while let Some(packet) = take_first(&mut self.lost, numbers) {
+            self.reordering =
+                (largest - packet.number + 1).clamp(self.reordering, REORDERING_PACKETS_MAX);
+            self.acknowledge_contents(packet.contents);
         }
     }
 
