@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::SinkExt;
 use smalti::{Network, NetworkBuilder, QuicRuntime};
+use tokio::time::timeout;
 
 use crate::router::{Lets, Router};
 
+/// For each step of the test.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The time between two messages while the test waits, so that it leaves the processor to others.
 const PACE: Duration = Duration::from_millis(20);
@@ -54,29 +56,34 @@ async fn behind(relay: &Network) -> Behind {
 async fn nodes_reach_each_other_through_a_relay_until_they_find_a_straight_way() {
     let relay = on_loopback().with_relaying().build().await.unwrap();
     let (a, b) = (behind(&relay).await, behind(&relay).await);
-    let passed = async {
-        let mut consumer = b.node.streams().consume::<u32>();
-        let mut producer = a.node.streams().produce::<u32>();
-        producer.when().subscribed().await;
-        let mut numbers = 0..;
-        let mut pass = async |count| {
-            for number in numbers.by_ref().take(count) {
-                producer.send(number).await.unwrap();
-                assert_eq!(consumer.recv().await, Some(number));
-            }
-        };
-        pass(1_000).await;
-        assert_eq!(a.straight.load(Ordering::Relaxed), 0);
-
-        // From now on the routers are like most. Both ends ask each other for a straight way now and then.
-        for node in [&a, &b] {
-            *node.lets.lock().unwrap() = Lets::Answers;
+    let mut consumer = b.node.streams().consume::<u32>();
+    let mut producer = a.node.streams().produce::<u32>();
+    let subscribed = producer.when().subscribed();
+    timeout(PATIENCE, subscribed).await.unwrap();
+    let mut numbers = 0..;
+    let mut pass = async |count| {
+        for number in numbers.by_ref().take(count) {
+            producer.send(number).await.unwrap();
+            assert_eq!(consumer.recv().await, Some(number));
         }
-        let mut pace = tokio::time::interval(PACE);
+    };
+    timeout(PATIENCE, pass(1_000)).await.unwrap();
+    assert_eq!(a.straight.load(Ordering::Relaxed), 0);
+
+    // From now on the routers are like most. Both ends ask each other for a straight way, at least every 30 s.
+    for node in [&a, &b] {
+        *node.lets.lock().unwrap() = Lets::Answers;
+    }
+    let mut pace = tokio::time::interval(PACE);
+    let found = async {
         while a.straight.load(Ordering::Relaxed) < 20 {
             pace.tick().await;
             pass(1).await;
         }
+    };
+    timeout(PATIENCE, found).await.unwrap();
+
+    let without_relay = async {
         relay.shutdown().await;
         // Longer than a connection lives on which nothing is heard.
         let gone = Instant::now();
@@ -85,7 +92,7 @@ async fn nodes_reach_each_other_through_a_relay_until_they_find_a_straight_way()
             pass(1).await;
         }
     };
-    tokio::time::timeout(PATIENCE, passed).await.unwrap();
+    timeout(PATIENCE, without_relay).await.unwrap();
     for node in [a.node, b.node] {
         node.shutdown().await;
     }
