@@ -117,8 +117,9 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
         builder = builder.with_data_dir(directory);
     }
     let network = builder.build().await?;
+    let running = standalone::run(&network, joins);
     if !options.quiet {
         println!("{}", network.local().addr());
     }
-    Ok(standalone::run(&network, joins).await?)
+    Ok(running.await?)
 }

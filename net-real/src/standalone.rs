@@ -14,31 +14,41 @@ const ALONE_MAX: Duration = Duration::from_secs(10);
 ///
 /// Logs by `tracing` which nodes come and go; where it `joins` others, also that none is found after 10 s.
 ///
+/// It catches the signals from this call on, before the future is polled. Call it before you tell others that the node runs: an earlier signal ends the
+/// process, and other nodes then count it for as long as a silent peer.
+///
 /// ```no_run
 /// use smalti::{Network, standalone};
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let network = Network::new("my-app").await?;
+/// let running = standalone::run(&network, false);
 /// // What other nodes take for their bootstrap peer.
 /// println!("{}", network.local().addr());
-/// standalone::run(&network, false).await?;
+/// running.await?;
 /// # Ok(()) }
 /// ```
 ///
 /// # Errors
 /// Where signals cannot be waited for.
-pub async fn run(network: &Network, joins: bool) -> io::Result<()> {
-    let mut signals = Signals::new()?;
-    smalti_core::select! {
-        () = signals.next() => (),
-        () = follow(network, joins) => (),
+///
+/// # Panics
+/// Outside of a tokio runtime.
+pub fn run(network: &Network, joins: bool) -> impl Future<Output = io::Result<()>> {
+    let signals = Signals::new();
+    async move {
+        let mut signals = signals?;
+        smalti_core::select! {
+            () = signals.next() => (),
+            () = follow(network, joins) => (),
+        }
+        tracing::info!("leaving the network");
+        smalti_core::select! {
+            () = network.shutdown() => tracing::info!("left"),
+            () = signals.next() => tracing::warn!("signalled again: not waiting any longer"),
+        }
+        Ok(())
     }
-    tracing::info!("leaving the network");
-    smalti_core::select! {
-        () = network.shutdown() => tracing::info!("left"),
-        () = signals.next() => tracing::warn!("signalled again: not waiting any longer"),
-    }
-    Ok(())
 }
 
 /// Logs who comes and goes, as long as the node runs.

@@ -298,6 +298,26 @@ async fn a_signalled_node_says_good_bye_and_ends_well() {
     watcher.shutdown().await;
 }
 
+#[test]
+fn a_node_ends_well_though_it_is_signalled_as_soon_as_it_has_printed_its_address() {
+    // A shell reads the line and sends the signal: to start `kill` would take longer than the node does.
+    let script = r#"read -r address && kill -TERM "$0""#;
+    for _ in 0..10 {
+        let mut command = smalti(&["node", "-n", "at once", LISTEN[0], LISTEN[1]]);
+        let command = command.stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut node = Node {
+            process: command.spawn().unwrap(),
+            line: String::new(),
+        };
+        let signalled = Command::new("sh")
+            .args(["-c", script, &node.process.id().to_string()])
+            .stdin(node.process.stdout.take().unwrap())
+            .status();
+        assert!(signalled.unwrap().success());
+        assert_eq!(node.process.wait().unwrap().code(), Some(0));
+    }
+}
+
 /// Waits until `peer` has come, or gone.
 async fn seen(events: &mut smalti::discovery::Events, peer: PeerId, comes: bool) {
     loop {

@@ -28,11 +28,10 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
         builder = builder.with_prometheus_addr(address);
     }
     let network = builder.build().await?;
+    let running = standalone::run(&network, joins);
     // The one line that other nodes take for `--bootstrap`.
     print(&format!("{}\n", network.local().addr()))?;
-    standalone::run(&network, joins)
-        .await
-        .map_err(Failure::Signals)
+    running.await.map_err(Failure::Signals)
 }
 
 /// What all commands configure alike.
