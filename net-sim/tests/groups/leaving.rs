@@ -4,12 +4,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_core::groups::{CommandError, JoinError, Stopped};
-use smalti_core::{Strong, Weak};
+use smalti_core::groups::{CommandError, ConsensusConfig, JoinError, Stopped, Storage};
+use smalti_core::{NetworkBuilder, Strong, Weak};
 use smalti_sim::{Control, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Notes, join, write};
+use crate::journal::{Line, Notes, join, join_with, write};
 
 fn line(number: u32) -> Line {
     Line {
@@ -97,15 +97,32 @@ fn dropping_the_last_handle_leaves() {
 
 #[test]
 fn a_node_that_was_away_while_all_others_left_goes_on_alone() {
+    the_last_goes_on(24, Storage::InMemory, Duration::ZERO);
+}
+
+/// With stores, each node that has left speaks for itself alone, and the last one needs both answers at once.
+#[test]
+fn a_node_that_was_away_goes_on_though_it_reaches_those_that_left_one_after_the_other() {
+    for seed in 0..6 {
+        the_last_goes_on(seed, Storage::Durable, Duration::from_secs(10 + seed));
+    }
+}
+
+/// a and b leave while c is cut off. Then c reaches a, and `later` b too.
+fn the_last_goes_on(seed: u64, storage: Storage, later: Duration) {
     let notes = Notes::default();
-    let mut simulation = Simulation::new(24).duration(Duration::from_secs(120));
+    let configure = move |builder: NetworkBuilder| match storage {
+        Storage::Durable => builder.with_data_dir("data"),
+        Storage::InMemory => builder,
+    };
+    let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     let has_left = Rc::new(Cell::new(0));
     for name in ["a", "b", "c"] {
         let (notes, has_left) = (notes.clone(), has_left.clone());
-        simulation = simulation.service(name, move |network| {
+        simulation = simulation.service_with(name, configure, move |network| {
             let (notes, has_left) = (notes.clone(), has_left.clone());
             async move {
-                let group = join(&network).await?;
+                let group = join_with(&network, storage, ConsensusConfig::default()).await?;
                 group.when().online().await;
                 write(&group, name, 0..3, &notes).await?;
                 notes.follow(name, Some("somebody".to_owned()));
@@ -134,13 +151,13 @@ fn a_node_that_was_away_while_all_others_left_goes_on_alone() {
     let told = notes.clone();
     let simulation = simulation.script(move |control| {
         let (told, has_left) = (told.clone(), has_left.clone());
-        watch_the_last(control, told, has_left)
+        watch_the_last(control, told, has_left, later)
     });
     simulation.run().unwrap();
 }
 
 /// Cuts c off, lets the others leave meanwhile, and expects c to go on soon after it is back.
-async fn watch_the_last(control: Control, told: Notes, has_left: Rc<Cell<u32>>) {
+async fn watch_the_last(control: Control, told: Notes, has_left: Rc<Cell<u32>>, later: Duration) {
     let is_ready = || {
         ["a", "b", "c"]
             .iter()
@@ -152,6 +169,8 @@ async fn watch_the_last(control: Control, told: Notes, has_left: Rc<Cell<u32>>) 
     told.follow("cut", Some(String::new()));
     control.wait_until(|| has_left.get() == 2).await;
     control.sleep(Duration::from_secs(10)).await;
+    control.repair(["c"], ["a"]);
+    control.sleep(later).await;
     control.repair_all();
     let healed_at = control.elapsed();
     control.wait_until(|| !told.kept_by("c").is_empty()).await;

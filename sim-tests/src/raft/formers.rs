@@ -14,7 +14,7 @@ use super::peers;
 /// What nodes that have left go on saying, and who asks them.
 pub(super) struct Formers {
     answering: BTreeMap<NodeIndex, Former>,
-    /// The nodes that each node misses while its group has lost its quorum.
+    /// The nodes that each node has missed since its group lost its quorum.
     missed: Vec<BTreeSet<NodeIndex>>,
     rng: ChaCha8Rng,
 }
@@ -33,9 +33,7 @@ impl Formers {
         let missed = &mut self.missed[node.0 as usize];
         missed.clear();
         if !has_left {
-            let stalled = machine.status().stalled;
-            let missing = stalled.iter().flat_map(|stalled| &stalled.missing);
-            missed.extend(missing.map(|member| peers::node(&member.peer)));
+            missed.extend(machine.status().sought.iter().map(peers::node));
         } else if !self.answering.contains_key(&node) {
             let former = machine.former(Incarnation::from_rng(&mut self.rng));
             self.answering.extend(former.map(|former| (node, former)));

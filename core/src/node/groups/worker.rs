@@ -528,9 +528,8 @@ impl Worker {
             if status.stalled != self.shown.stalled {
                 // They may have left the group for good, which each of them can say, or be named in the
                 // catalog as members no longer for another reason.
-                let missing = status.stalled.iter().flat_map(|missing| missing.iter());
-                let missing = missing.copied().collect();
-                self.parts.switchboard.seek(self.parts.group, missing);
+                let sought = self.parts.machine.status().sought.clone();
+                self.parts.switchboard.seek(self.parts.group, sought);
             }
             self.shown.clone_from(&status);
             self.parts.status.set(status);

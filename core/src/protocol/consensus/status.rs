@@ -1,5 +1,7 @@
 //! What can be seen of a machine from outside.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::config::LeadershipPreference;
@@ -49,6 +51,9 @@ pub struct Status<'a> {
     pub phase: Phase,
     /// Why the group has lost its quorum, where it does as far as the member knows.
     pub stalled: Option<&'a Stalled>,
+    /// The peers that were missing at any time since the group lost its quorum. The node stays connected with them, or tries to, though they
+    /// may have left the group.
+    pub sought: &'a BTreeSet<PeerId>,
     /// The leader has said that this node may be stopped now: the others go on without it.
     pub may_stop: bool,
     /// The lowest index of which it has the entry.

@@ -195,6 +195,7 @@ impl<S: StateMachine> GroupMachine<S> {
             release: self.replica.rules().release,
             phase: *self.replica.standing().phase(),
             stalled: group.recovering.stalled(),
+            sought: &group.recovering.sought,
             may_stop: group.may_stop(self.now),
             kept_from: raft.log().kept_from(),
             configuration: raft.log().configuration(),

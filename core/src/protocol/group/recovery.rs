@@ -248,6 +248,7 @@ impl Group {
         match finding {
             Finding::GoesOn => {
                 self.recovering.stalled = None;
+                self.recovering.sought.clear();
                 self.recovering.rounds = 0;
             }
             Finding::OtherFloor(floor) => {
@@ -349,6 +350,10 @@ impl Group {
         let before = self.recovering.stalled.as_ref();
         let since = before.map_or(now, |(_, since)| *since);
         let is_new = before.is_none();
+        // A proof takes the answers of all in one round. A node that has left and has answered is missing no longer; were its connection
+        // closed for that, two such nodes could answer in turn for ever.
+        let peers = missing.iter().map(|member| member.peer);
+        self.recovering.sought.extend(peers);
         let stalled = Stalled {
             generation,
             missing,

@@ -210,6 +210,8 @@ pub(in crate::protocol) struct Recovering {
     pub(super) rounds: u32,
     /// What was reported, and when.
     pub(super) stalled: Option<(Stalled, Instant)>,
+    /// The peers that were reported as missing, in any round.
+    pub(super) sought: BTreeSet<PeerId>,
     /// It is to recover without proof.
     pub(super) order: Option<Order>,
     /// The member only reads, and none that may write was left in its generation when it last looked.
@@ -257,6 +259,7 @@ impl Recovering {
             floor: Position::ZERO,
             rounds: 0,
             stalled: None,
+            sought: BTreeSet::new(),
             order: None,
             is_deserted: false,
             agrees: false,
