@@ -361,10 +361,16 @@ impl Agreed {
         self.had_several_voters || self.origin.is_some_and(|origin| origin.was_group)
     }
 
-    /// Whether its creation had several voters.
-    pub(super) fn was_created_by_several(&self) -> bool {
-        let first = self.configurations.first();
-        first.is_some_and(|(at, of)| *at == Index(1) && of.voters.len() > 1)
+    /// Whether its creation had several voters, and there were several still when its first command was applied. What a voter has written
+    /// after the others had left weighs no more than what a newcomer has written alone.
+    pub(super) fn was_begun_by_several(&self) -> bool {
+        let first_command = self.effects.values().map(|(index, _)| *index).min();
+        let mut until_then = (self.configurations.iter())
+            .take_while(|(at, _)| first_command.is_none_or(|first| *at < first));
+        let created = until_then.next();
+        let is_created_by_several =
+            created.is_some_and(|(at, of)| *at == Index(1) && of.voters.len() > 1);
+        is_created_by_several && until_then.last().is_none_or(|(_, of)| of.voters.len() > 1)
     }
 
     /// The last voters known to be committed.
