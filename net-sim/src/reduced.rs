@@ -1,4 +1,4 @@
-//! The least with which a run still fails.
+//! A run of which something is left out, and the smallest one in which a simulation still fails.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cause, Operation, OperationId};
 use crate::faults::FaultSchedule;
-use crate::shrink::{fewest, kind_of};
+use crate::shrink::{Failed, Runner, kind_of, search};
 use crate::time::SimTime;
 use crate::{NodeIndex, Report, Simulation, SimulationError};
 
@@ -52,59 +52,45 @@ pub(crate) fn smallest(
     simulation: impl Fn() -> Simulation,
     is_over: impl Fn() -> bool,
 ) -> Reduced {
-    let kind = kind_of(&error.cause.to_string());
-    // A run that has not failed long after the other did is taken to pass.
-    let limit = match error.cause {
-        Cause::Timeout { .. } => Duration::MAX,
-        _ => error.report.time.since(SimTime::ZERO) * 2 + Duration::from_secs(10),
-    };
-    let fails = |reduced: &Reduced| {
-        if is_over() {
-            return false;
-        }
-        let failed = simulation()
-            .reduced_to(reduced)
-            .for_at_most(limit)
-            .run()
-            .err();
-        failed.is_some_and(|error| kind_of(&error.cause.to_string()) == kind)
-    };
-    let mut reduced = Reduced::whole(&error.report);
-    let fewer_faults = |reduced: &mut Reduced| {
-        let mut attempt = reduced.clone();
-        reduced.faults.events = fewest(std::mem::take(&mut reduced.faults.events), |left| {
-            attempt.faults.events = left.to_vec();
-            fails(&attempt)
-        });
-    };
-    fewer_faults(&mut reduced);
-    let mut attempt = reduced.clone();
-    let operations = reduced.operations.iter().copied().collect();
-    let operations = fewest(operations, |left| {
-        attempt.operations = left.iter().copied().collect();
-        fails(&attempt)
-    });
-    reduced.operations = operations.into_iter().collect();
     // An application that waits for a host waits for ever where there is none: that would be another failure.
-    if !matches!(error.cause, Cause::Timeout { .. }) {
-        let mut attempt = reduced.clone();
-        let hosts: Vec<_> = (0..)
-            .take(error.report.hosts.len())
-            .map(NodeIndex)
-            .collect();
-        let without = |needed: &[NodeIndex]| {
-            let absent = hosts.iter().filter(|host| !needed.contains(host));
-            absent.copied().collect()
-        };
-        let needed = fewest(hosts.clone(), |left| {
-            attempt.absent = without(left);
-            fails(&attempt)
-        });
-        reduced.absent = without(&needed);
+    let hosts = match error.cause {
+        Cause::Timeout { .. } => 0,
+        _ => error.report.hosts.len(),
+    };
+    let hosts: Vec<_> = (0..).take(hosts).map(NodeIndex).collect();
+    let mut runs = Runs {
+        kind: kind_of(&error.cause.to_string()),
+        simulation: &simulation,
+        is_over: &is_over,
+    };
+    let whole = Reduced::whole(&error.report);
+    search(&mut runs, whole, failed(&error.report), &hosts)
+}
+
+/// Runs of a simulation, which are to fail in one way.
+struct Runs<'a> {
+    kind: String,
+    simulation: &'a dyn Fn() -> Simulation,
+    is_over: &'a dyn Fn() -> bool,
+}
+
+impl Runner for Runs<'_> {
+    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<Failed> {
+        let simulation = (self.simulation)().reduced_to(reduced).for_at_most(limit);
+        let error = simulation.run().err()?;
+        (kind_of(&error.cause.to_string()) == self.kind).then(|| failed(&error.report))
     }
-    // With fewer operations and hosts, other faults may do nothing any more.
-    fewer_faults(&mut reduced);
-    reduced
+
+    fn is_over(&self) -> bool {
+        (self.is_over)()
+    }
+}
+
+fn failed(report: &Report) -> Failed {
+    Failed {
+        operations: report.operations.iter().map(|it| it.id).collect(),
+        after: report.time.since(SimTime::ZERO),
+    }
 }
 
 /// Operations as text, each with its time and its host.

@@ -68,6 +68,8 @@ pub struct Options {
     pub faults: Option<FaultSchedule>,
     /// The operations of clients that take place, and no others. The ones that another run of the seed has done make it the same run again.
     pub operations: Option<BTreeSet<OperationId>>,
+    /// A run that has not failed after so much simulated time need not go on: the caller waits for a failure that came earlier. Scenarios may ignore it.
+    pub limit: Option<Duration>,
     /// Whole nodes have production's QUIC stack and stores.
     pub full_depth: bool,
     /// The rule that all members break.

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::cluster::OperationId;
-use crate::faults::{FaultSchedule, LinkFaults};
-use crate::shrink::{fewest, kind_of};
+use crate::faults::FaultSchedule;
+use crate::reduced::Reduced;
+use crate::shrink::{Failed, Runner, kind_of, search};
 
 use super::arguments::ShrinkArguments;
 use super::schedule::Schedule;
@@ -76,10 +78,6 @@ impl Smallest {
     fn allowing(&self, operations: BTreeSet<OperationId>) -> Option<BTreeSet<OperationId>> {
         (self.operations_before > 0).then_some(operations)
     }
-
-    fn size(&self) -> usize {
-        self.faults.events.len() + self.operations.len()
-    }
 }
 
 fn print(
@@ -124,122 +122,74 @@ pub fn smallest(
             seed,
         });
     };
-    let faults = FaultSchedule::from_recorded(&drawn.faults);
-    let operations: BTreeSet<OperationId> = drawn.operations.iter().copied().collect();
-    let mut search = Search {
-        scenario,
+    let whole = Reduced {
         seed,
+        faults: FaultSchedule::from_recorded(&drawn.faults),
+        absent: BTreeSet::new(),
+        operations: drawn.operations.into_iter().collect(),
+    };
+    let mut runs = Runs {
+        scenario,
         options,
         kind: kind_of(&cause),
         runs_max,
         found: Smallest {
-            faults: faults.clone(),
-            faults_before: faults.events.len(),
-            operations_before: operations.len(),
-            operations: operations.clone(),
+            faults: whole.faults.clone(),
+            faults_before: whole.faults.events.len(),
+            operations_before: whole.operations.len(),
+            operations: whole.operations.clone(),
             cause: cause.clone(),
             runs: 0,
         },
-        begun: drawn.operations,
     };
-    if !search.fails(faults, operations) {
+    let Some(failed) = runs.run(&whole, Duration::MAX) else {
         return Err(Misuse::NotReproduced {
             scenario: name,
             seed,
             drawn: cause,
         });
-    }
-    // With fewer operations, faults may do nothing any more, and the other way round.
-    let mut patience = PATIENCE_FIRST;
-    loop {
-        let before = search.found.size();
-        search.calm_links();
-        search.fewer_operations(patience);
-        search.fewer_faults(patience);
-        if search.found.size() == before {
-            // Parts of all sizes, down to single ones, are about twice as many as there are things.
-            if patience > 3 * before {
-                return Ok(search.found);
-            }
-            patience *= 4;
-        }
-    }
+    };
+    let Reduced {
+        faults, operations, ..
+    } = search(&mut runs, whole, failed, &[]);
+    Ok(Smallest {
+        faults,
+        operations,
+        ..runs.found
+    })
 }
 
-/// After so many runs in a row that pass, the search turns from operations to faults or back. It gets more patient where neither helps.
-const PATIENCE_FIRST: usize = 32;
-
-/// As [`fewest`], but gives up after `patience` runs in a row that pass.
-fn fewer<T: Clone>(all: Vec<T>, patience: usize, mut fails: impl FnMut(&[T]) -> bool) {
-    let mut passed = 0;
-    fewest(all, |left| {
-        let fails = passed < patience && fails(left);
-        passed = if fails { 0 } else { passed + 1 };
-        fails
-    });
-}
-
-struct Search<'a> {
+/// Runs of a scenario, which are to fail in one way.
+struct Runs<'a> {
     scenario: &'a dyn Scenario,
-    seed: u64,
     options: &'a Options,
     kind: String,
     runs_max: u32,
-    /// The last run that failed as it should.
+    /// Counts the runs, and has the cause of the last one that failed.
     found: Smallest,
-    /// The operations of that run, in the order in which they began.
-    begun: Vec<OperationId>,
 }
 
-impl Search<'_> {
-    /// Whether the seed fails in the same way with these; the search then goes on from them. `false` once there were too many runs.
-    fn fails(&mut self, faults: FaultSchedule, operations: BTreeSet<OperationId>) -> bool {
-        if self.found.runs >= self.runs_max {
-            return false;
-        }
+impl Runner for Runs<'_> {
+    fn run(&mut self, reduced: &Reduced, limit: Duration) -> Option<Failed> {
         self.found.runs += 1;
+        let operations = self.found.allowing(reduced.operations.clone());
         let options = Options {
-            faults: Some(faults.clone()),
-            operations: self.found.allowing(operations),
+            faults: Some(reduced.faults.clone()),
+            operations: operations.or_else(|| self.options.operations.clone()),
+            limit: Some(limit),
             ..self.options.clone()
         };
-        let outcome = run_seed(self.scenario, self.seed, &options);
-        let Some(cause) = outcome.failure.filter(|cause| kind_of(cause) == self.kind) else {
-            return false;
-        };
+        let outcome = run_seed(self.scenario, reduced.seed, &options);
+        let cause = outcome.failure.filter(|it| kind_of(it) == self.kind)?;
         self.found.cause = cause;
-        self.found.faults = faults;
-        self.found.operations = outcome.operations.iter().copied().collect();
-        self.begun = outcome.operations;
-        true
+        Some(Failed {
+            operations: outcome.operations,
+            after: outcome.simulated,
+        })
     }
 
-    /// Tries a network that draws nothing. Where latencies and losses are drawn, one packet less changes the fate of all later ones, and the
-    /// failure goes away with operations that it has nothing to do with.
-    fn calm_links(&mut self) {
-        let mut faults = self.found.faults.clone();
-        faults.links = LinkFaults::constant(faults.links.latency.mean);
-        if faults != self.found.faults {
-            self.fails(faults, self.found.operations.clone());
-        }
-    }
-
-    fn fewer_faults(&mut self, patience: usize) {
-        let FaultSchedule { links, events } = self.found.faults.clone();
-        fewer(events, patience, |left| {
-            let events = left.to_vec();
-            self.fails(
-                FaultSchedule { links, events },
-                self.found.operations.clone(),
-            )
-        });
-    }
-
-    /// Lets the clients begin no operation that the failure does not need.
-    fn fewer_operations(&mut self, patience: usize) {
-        fewer(self.begun.clone(), patience, |left| {
-            self.fails(self.found.faults.clone(), left.iter().copied().collect())
-        });
+    fn is_over(&self) -> bool {
+        self.found.runs >= self.runs_max
     }
 }
 
@@ -251,7 +201,6 @@ mod tests {
     use crate::faults::{Churn, Fault, FaultEvent, FaultPlan};
     use crate::rng::Streams;
     use crate::time::SimTime;
-    use std::time::Duration;
 
     use super::super::{Nodes, Outcome, answer};
     use super::*;

@@ -69,6 +69,9 @@ pub fn run_simulation(simulation: Simulation, options: &Options) -> Outcome {
     if let Some(operations) = &options.operations {
         simulation = simulation.only_operations(operations.clone());
     }
+    if let Some(limit) = options.limit {
+        simulation = simulation.for_at_most(limit);
+    }
     #[cfg(feature = "full")]
     if options.full_depth {
         simulation = simulation.over_quic();

@@ -1,11 +1,10 @@
 //! The report on a seed that fails.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::LOG;
-use crate::cluster::{OperationId, quietly};
+use crate::cluster::quietly;
 use crate::reduced::{self, Reduced, smallest};
 use crate::stopwatch::Stopwatch;
 use crate::timeline;
@@ -38,14 +37,11 @@ pub(super) fn explain(
 ) -> String {
     let begun = Stopwatch::start();
     let is_over = || begun.elapsed() >= SHRINKING;
-    let mut reduced = quietly(|| smallest(error, &simulation, is_over));
+    let reduced = quietly(|| smallest(error, &simulation, is_over));
     let again = simulation().reduced_to(&reduced);
     let name = file_name(test.name.unwrap_or("seed"), reduced.seed);
     let (left, page) = quietly(|| timeline::write(&again, LOG, folder, &name));
     let left = left.as_ref().unwrap_or(error);
-    // It may fail sooner than before, and not come to all of them.
-    let done: BTreeSet<OperationId> = left.report.operations.iter().map(|it| it.id).collect();
-    reduced.operations.retain(|id| done.contains(id));
     let file = folder.join(format!("{name}.json"));
     let file = reduced.save(&file).map(|()| file);
     let told = told(error, left, &reduced)

@@ -1,5 +1,10 @@
 //! The least with which a run still fails.
 
+mod episodes;
+mod search;
+
+pub(crate) use self::search::{Failed, Runner, search};
+
 /// Leaves out all that can be left out, in ever smaller parts, until no single one can (Zeller and Hildebrandt, Simplifying and Isolating
 /// Failure-Inducing Input, 2002, section 3). `fails` says whether a run still fails with what is left.
 ///

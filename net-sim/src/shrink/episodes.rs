@@ -1,0 +1,68 @@
+//! Faults that belong together, so that they are left out together.
+
+use crate::faults::{Fault, FaultEvent};
+
+/// For each event, the place of the one with which its trouble began: a restart belongs to its crash.
+pub(super) fn episodes(events: &[FaultEvent]) -> Vec<usize> {
+    let mut open: Vec<usize> = Vec::new();
+    let mut begun_by = |(place, event): (usize, &FaultEvent)| {
+        let ended = (open.iter()).rposition(|begun| ends(&event.fault, &events[*begun].fault));
+        ended.map(|ended| open.remove(ended)).unwrap_or_else(|| {
+            open.push(place);
+            place
+        })
+    };
+    events.iter().enumerate().map(&mut begun_by).collect()
+}
+
+/// For each event, the place of the first one with which trouble of its kind began: all crashes and restarts belong together.
+pub(super) fn kinds(events: &[FaultEvent]) -> Vec<usize> {
+    let kind = |place: usize| std::mem::discriminant(&events[place].fault);
+    let first = |begun| (0..begun).find(|place| kind(*place) == kind(begun));
+    let episodes = episodes(events).into_iter();
+    episodes
+        .map(|begun| first(begun).unwrap_or(begun))
+        .collect()
+}
+
+/// Whether `end` takes back what `begin` did.
+fn ends(end: &Fault, begin: &Fault) -> bool {
+    match (begin, end) {
+        (Fault::Crash(node) | Fault::CrashAfter(node, _), Fault::Restart(same))
+        | (Fault::Pause(node), Fault::Resume(same))
+        | (Fault::SlowDisk(node, _), Fault::SlowDisk(same, 1))
+        | (Fault::FillDisk(node), Fault::FreeDisk(same)) => node == same,
+        (Fault::Cut(from, to), Fault::EndCut(same, same_to) | Fault::Mend(same, same_to))
+        | (
+            Fault::Partition(from, to),
+            Fault::EndPartition(same, same_to) | Fault::Repair(same, same_to),
+        ) => (from, to) == (same, same_to),
+        (Fault::Path(from, to, _), Fault::Path(same, same_to, _)) => (from, to) == (same, same_to),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::NodeIndex;
+    use crate::time::SimTime;
+
+    #[test]
+    fn an_end_belongs_to_the_fault_that_it_takes_back() {
+        let (a, b) = (NodeIndex(0), NodeIndex(1));
+        let table = [
+            (Fault::Crash(a), 0, 0),
+            (Fault::Partition(vec![a], vec![b]), 1, 1),
+            (Fault::Crash(b), 2, 0),
+            (Fault::Restart(a), 0, 0),
+            (Fault::EndPartition(vec![a], vec![b]), 1, 1),
+            (Fault::Restart(b), 2, 0),
+            (Fault::Restart(b), 6, 3),
+        ];
+        let at = SimTime::ZERO;
+        let events = table.clone().map(|(fault, ..)| FaultEvent { at, fault });
+        assert_eq!(episodes(&events), table.clone().map(|(_, it, _)| it));
+        assert_eq!(kinds(&events), table.map(|(.., it)| it));
+    }
+}
