@@ -27,6 +27,7 @@ const HOSTS: Nodes = Nodes {
 
 const REFUSED: &str = "a new command was refused while a voter did not know it";
 const ACCEPTED: &str = "a new command was executed once all voters knew it";
+const AWAY: &str = "a new command was refused for a voter that was down";
 const SNAPSHOT: &str = "snapshots were taken often";
 
 /// How long the hosts may take to form the group, or one to come back: the time-outs of the group and of dialling.
@@ -35,6 +36,8 @@ const BACK_WITHIN: Duration = Duration::from_secs(60);
 const GAP_MAX: Duration = Duration::from_secs(15);
 /// How long a host is down, at most.
 const DOWN_MAX: Duration = Duration::from_secs(3);
+/// After so long the others have given up their connections with a host that is down.
+const DISCONNECTED_AFTER: Duration = Duration::from_secs(12);
 
 /// What the hosts and the script tell each other.
 #[derive(Default)]
@@ -110,7 +113,7 @@ impl Scenario for Rolling {
     }
 
     fn rare_states(&self) -> &'static [&'static str] {
-        &[REFUSED, ACCEPTED, SNAPSHOT]
+        &[REFUSED, AWAY, ACCEPTED, SNAPSHOT]
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
@@ -136,7 +139,11 @@ impl Scenario for Rolling {
                 steps.push(((first + host) % hosts, down));
             }
         }
-        let drawn = vec![format!("{hosts} hosts, {steps:?}")];
+        // Of more than three, one that stays away may lose its vote.
+        let stays_away = hosts == 3 && chance(rng, 250_000);
+        let drawn = vec![format!(
+            "{hosts} hosts, {steps:?}, the last old one stays away {stays_away}"
+        )];
         let shared = Shared::default();
         shared.lock().is_new = vec![false; hosts];
         let limit = (BACK_WITHIN + DOWN_MAX) * (steps.len() as u32 + 2);
@@ -155,6 +162,7 @@ impl Scenario for Rolling {
         let simulation = simulation.script(move |control| {
             let run = Run {
                 hosts,
+                stays_away,
                 control,
                 shared: shared.clone(),
                 findings: noted.clone(),
@@ -168,6 +176,8 @@ impl Scenario for Rolling {
 
 struct Run {
     hosts: usize,
+    /// Whether the last host with the former version is down for long.
+    stays_away: bool,
     control: Control,
     shared: Shared,
     findings: Findings,
@@ -182,6 +192,14 @@ impl Run {
             self.control.crash(name(*host));
             self.shared.lock().is_new[*host] = is_new;
             self.serves(*down, "while a host was down").await?;
+            if self.stays_away && step + 1 == self.hosts {
+                // It votes, and may come back with the version that it had.
+                self.serves(DISCONNECTED_AFTER, "while a host stayed away")
+                    .await?;
+                self.is_refused(&format!("while {} was down", name(*host)))
+                    .await?;
+                self.findings.reach(AWAY);
+            }
             self.control.restart(name(*host));
             self.settles(&when).await?;
             let is_mixed = {
@@ -189,11 +207,7 @@ impl Run {
                 notes.is_new.contains(&true) && notes.is_new.contains(&false)
             };
             if is_mixed {
-                if self.tries().await?.is_none() {
-                    return Err(format!(
-                        "{when}: a command was executed that a voter does not know"
-                    ));
-                }
+                self.is_refused(&when).await?;
                 self.findings.reach(REFUSED);
             }
         }
@@ -207,6 +221,13 @@ impl Run {
         }
         self.findings.reach(ACCEPTED);
         self.settles("in the end").await
+    }
+
+    /// Expects that a new command is refused.
+    async fn is_refused(&self, when: &str) -> Result<(), String> {
+        let why = self.tries().await?;
+        why.map(drop)
+            .ok_or_else(|| format!("{when}: a command was executed that a voter does not know"))
     }
 
     /// Has new hosts try a new command. Gives why it was refused, if it was.
