@@ -9,6 +9,7 @@ mod bare;
 #[path = "../common/mod.rs"]
 mod common;
 mod counted;
+mod late;
 #[path = "../common/process.rs"]
 mod process;
 
@@ -72,6 +73,7 @@ fn main() {
     if mode == "steady" {
         return steady(rounds);
     }
+    let mut late = Vec::new();
     for round in 1..=rounds {
         println!("round {round}");
         for storage in [Storage::InMemory, Storage::Durable] {
@@ -100,11 +102,20 @@ fn main() {
             leader_dies();
         }
         if wants("late") {
-            late_member();
+            late.extend(late::members());
         }
         if wants("many") {
             many_groups();
         }
+    }
+    if !late.is_empty() {
+        let count = late.len();
+        let (p50, p99) = percentiles(late);
+        println!(
+            "{count} late members have caught up after p50 {:.0} ms, p99 {:.0} ms",
+            p50 / 1e3,
+            p99 / 1e3
+        );
     }
 }
 
@@ -470,79 +481,6 @@ fn leader_dies() {
     for (runtime, network, _) in members {
         runtime.block_on(async { network.shutdown().await });
     }
-}
-
-/// How a member that joins a million commands late catches up while writing goes on.
-fn late_member() {
-    const COMMANDS: u64 = 1_000_000;
-    let scratch = Scratch::new();
-    runtime(2).block_on(async {
-        let config = ConsensusConfig {
-            // All of it comes from the log.
-            log_window: 2 * COMMANDS,
-            snapshot_interval: 4 * COMMANDS,
-            snapshot_bytes: 4 << 30,
-            max_voters: 3,
-            ..ConsensusConfig::default()
-        };
-        let join = |network: Network| {
-            let config = config.clone();
-            async move {
-                let group = network.groups().with_key(GroupKey::from_bytes([4; 32]));
-                let group = group.with_state_machine(Counter::default());
-                let group = group.with_storage(Storage::Durable).with_consensus_config(config);
-                let group = group.join().await.expect("the group can be joined");
-                (network, group)
-            }
-        };
-        let mut members: Vec<(Network, Group<Counter>)> = Vec::new();
-        for number in 0..3 {
-            let first = members.first().map(|(network, _)| network);
-            let network = node(first, Some(scratch.0.join(number.to_string()))).await;
-            members.push(join(network).await);
-        }
-        members[0].1.when().online().await;
-        let leader = members.iter().find(|(_, group)| group.is_leader());
-        let leader = leader.map_or(&members[0].1, |(_, group)| group).clone();
-        while leader.status().commands < COMMANDS {
-            let calls = join_all((0..256).map(|_| leader.feed(Add(1)))).await;
-            for call in calls {
-                call.expect("it runs").await.expect("a majority is up");
-            }
-        }
-        let rate = |leader: Group<Counter>, until: Arc<std::sync::atomic::AtomicBool>| async move {
-            let (start, mut done, mut slowest) = (Instant::now(), 0_u64, Duration::ZERO);
-            while !until.load(std::sync::atomic::Ordering::Relaxed) {
-                let call = Instant::now();
-                leader.execute(Add(1)).await.expect("a majority is up");
-                slowest = slowest.max(call.elapsed());
-                done += 1;
-            }
-            (done as f64 / start.elapsed().as_secs_f64(), slowest)
-        };
-        let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let before = tokio::spawn(rate(leader.clone(), stop.clone()));
-        tokio::time::sleep(SPAN).await;
-        stop.store(true, std::sync::atomic::Ordering::Relaxed);
-        let (before, slowest_before) = before.await.expect("no panic");
-        let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let during = tokio::spawn(rate(leader.clone(), stop.clone()));
-        let entries = leader.committed().0;
-        let start = Instant::now();
-        let late = node(Some(&members[0].0), Some(scratch.0.join("late"))).await;
-        let (late, group) = join(late).await;
-        group.when().committed().reaches(smalti::groups::Index(entries)).await;
-        let took = start.elapsed();
-        stop.store(true, std::sync::atomic::Ordering::Relaxed);
-        let (during, slowest) = during.await.expect("no panic");
-        println!(
-            " late: {COMMANDS} commands in {entries} entries behind, level after {took:.2?}; {before:.0} commits/s one at a time before (slowest {slowest_before:.1?}), {during:.0} meanwhile (slowest {slowest:.1?})"
-        );
-        late.shutdown().await;
-        for (network, _) in &members {
-            network.shutdown().await;
-        }
-    });
 }
 
 /// What two hundred groups between five nodes cost when nothing happens in them.
