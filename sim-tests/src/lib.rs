@@ -29,6 +29,7 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &raft::Chaos,
     &raft::RolledBack,
     &raft::Meetings,
+    &raft::Small,
     &groups::Chaos,
     &collections::Chaos,
     &groups::Created,

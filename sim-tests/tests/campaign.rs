@@ -81,6 +81,7 @@ fn groups_survive_chaos() {
     passes("raft-chaos", "5", "0..2");
     passes("raft-rolled-back", "3", "0..2");
     passes("raft-meetings", "5", "0..2");
+    passes("raft-small", "3", "0..12");
 }
 
 #[test]

@@ -7,7 +7,8 @@ use std::time::Duration;
 use smalti_core::protocol::Mutant;
 use smalti_sim::Seeds;
 use smalti_sim::campaign::{
-    Misuse, Options, Order, Progress, Scenario, Stopwatch, for_each_seed, run_seed, smallest,
+    Misuse, Options, Order, Progress, Scenario, Smallest, Stopwatch, for_each_seed, run_seed,
+    smallest,
 };
 use smalti_sim::shrink::kind_of;
 
@@ -19,6 +20,8 @@ const MACHINES: &str = "raft-chaos";
 const ROLLED_BACK: &str = "raft-rolled-back";
 /// The scenario for what becomes of two generations that meet.
 const MEETINGS: &str = "raft-meetings";
+/// The scenario for what the others show seldom, or only among many operations.
+const SMALL: &str = "raft-small";
 /// The scenario for whole nodes.
 const NODES: &str = "groups-chaos";
 /// The scenario for applications of two versions.
@@ -30,8 +33,11 @@ const SHOWN_OF_TEN: u64 = 9;
 /// A failure with no more faults, and no more operations, can be read.
 const FAULTS_MAX: usize = 10;
 const OPERATIONS_MAX: usize = 20;
-/// Runs to shrink one failure. Where they are not enough, the next seed that fails is the better bet.
-const SHRINK_RUNS: u32 = 250;
+/// Runs to shrink a failure at first. Where more than so many faults and operations are left then, the next seed that fails is the better bet.
+const FIRST_RUNS: u32 = 120;
+const PROMISING_MAX: usize = 100;
+/// Runs to shrink one that is promising.
+const FURTHER_RUNS: u32 = 1_200;
 
 /// A mutant that is looked for.
 #[derive(Clone, Copy)]
@@ -49,10 +55,14 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::UnknownRejected
         | Mutant::TimedOutUndecided => Some(NODES),
         Mutant::VersionsIgnored => Some(VERSIONS),
-        Mutant::RunsByNumberAlone | Mutant::VoteForRolledBack => Some(ROLLED_BACK),
+        Mutant::RunsByNumberAlone => Some(ROLLED_BACK),
+        Mutant::SnapshotOverNewerLog
+        | Mutant::ThreeFromOneCounted
+        | Mutant::SealedWhateverItsWeight
+        | Mutant::WordOfOthers
+        | Mutant::VoteForRolledBack => Some(SMALL),
         Mutant::AppliedBehindSeal
         | Mutant::ReadWhileSealed
-        | Mutant::SealedWhateverItsWeight
         | Mutant::LeavesBeforeCommit => Some(MEETINGS),
         Mutant::OutcomeBeforeEffect
         | Mutant::TornStateTold
@@ -103,6 +113,8 @@ struct Hunt {
     start: u64,
     seeds: u64,
     taken: Duration,
+    /// The part of that in which failures were shrunk.
+    shrinking: Duration,
     cause: Option<String>,
 }
 
@@ -116,7 +128,7 @@ pub fn mutants(
     out: &mut dyn Write,
 ) -> io::Result<Result<bool, Misuse>> {
     let mut found_scenarios = BTreeMap::new();
-    for name in [MACHINES, ROLLED_BACK, MEETINGS, NODES, VERSIONS] {
+    for name in [MACHINES, ROLLED_BACK, MEETINGS, SMALL, NODES, VERSIONS] {
         let Some(scenario) = scenarios.iter().find(|it| it.name() == name) else {
             return Ok(Err(misuse(&format!("there is no {name}"))));
         };
@@ -182,9 +194,13 @@ pub fn mutants(
                 None => format!("NOT shown by {} seeds of {scenario}", hunt.seeds),
             };
             let (name, seconds) = (name(mutant), hunt.taken.as_secs_f64());
+            let shrinking = match arguments.shrink {
+                true => format!(", {:.1} s of them shrinking", hunt.shrinking.as_secs_f64()),
+                false => String::new(),
+            };
             writeln!(
                 out,
-                "{name} from start {}: {outcome} ({seconds:.1} s)",
+                "{name} from start {}: {outcome} ({seconds:.1} s{shrinking})",
                 hunt.start
             )?;
             out.flush()?;
@@ -240,7 +256,7 @@ fn hunt(
         ..Options::default()
     };
     let stopwatch = Stopwatch::start();
-    let mut seeds = 0;
+    let (mut seeds, mut shrinking) = (0, Duration::ZERO);
     loop {
         let seed = start * APART + seeds;
         seeds += 1;
@@ -251,10 +267,16 @@ fn hunt(
                 run_seed(scenario, seed, &options).trace.hash(),
             );
             (first != second).then(|| "the same seed gave two traces".to_owned())
-        } else if arguments.shrink {
-            small_failure(scenario, seed, &options)
         } else {
-            run_seed(scenario, seed, &options).failure
+            match run_seed(scenario, seed, &options).failure {
+                Some(_) if arguments.shrink => {
+                    let stopwatch = Stopwatch::start();
+                    let cause = small_failure(scenario, seed, &options);
+                    shrinking += stopwatch.processor_time();
+                    cause
+                }
+                cause => cause,
+            }
         };
         let taken = stopwatch.processor_time();
         if cause.is_some() || taken >= budget {
@@ -263,6 +285,7 @@ fn hunt(
                 start,
                 seeds,
                 taken,
+                shrinking,
                 cause,
             };
         }
@@ -271,16 +294,26 @@ fn hunt(
 
 /// How the seed fails, where that can be made small.
 fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Option<String> {
-    let found = smallest(scenario, seed, options, SHRINK_RUNS).ok()?;
-    let (faults, operations) = (found.faults.events.len(), found.operations.len());
-    if faults > FAULTS_MAX || operations > OPERATIONS_MAX {
+    let sizes = |found: &Smallest| (found.faults.events.len(), found.operations.len());
+    let is_small = |(faults, operations)| faults <= FAULTS_MAX && operations <= OPERATIONS_MAX;
+    let replaying = |found: &Smallest| Options {
+        faults: Some(found.faults.clone()),
+        operations: Some(found.operations.clone()),
+        ..options.clone()
+    };
+    let mut found = smallest(scenario, seed, options, FIRST_RUNS).ok()?;
+    let (faults, operations) = sizes(&found);
+    if !is_small((faults, operations)) && faults + operations <= PROMISING_MAX {
+        found = smallest(scenario, seed, &replaying(&found), FURTHER_RUNS).ok()?;
+    }
+    let (faults, operations) = sizes(&found);
+    if !is_small((faults, operations)) {
         return None;
     }
     // The mutant must be the cause of the failure, and not a restart or repair that shrinking has left out.
     let unmutated = Options {
-        faults: Some(found.faults),
-        operations: Some(found.operations),
-        ..Options::default()
+        mutant: None,
+        ..replaying(&found)
     };
     let without = run_seed(scenario, seed, &unmutated).failure;
     let is_of_mutant = without.is_none_or(|cause| kind_of(&cause) != kind_of(&found.cause));

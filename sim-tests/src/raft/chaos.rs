@@ -1,5 +1,6 @@
 //! `raft-chaos`: a group under everything that goes wrong, and what must hold then and afterwards. `raft-rolled-back`: the
 //! same with less of it, and one member that forgets. `raft-meetings`: the same for two groups that were created apart.
+//! `raft-small`: all of that with few members and few operations.
 
 use rand::Rng;
 use smalti_sim::bare::World;
@@ -133,6 +134,48 @@ impl Scenario for Meetings {
     }
 }
 
+/// The scenario `raft-small`.
+pub struct Small;
+
+impl Scenario for Small {
+    fn name(&self) -> &'static str {
+        "raft-small"
+    }
+
+    fn description(&self) -> &'static str {
+        "the faults of the other three, in a group that is idle but for a few operations: failures are short"
+    }
+
+    fn nodes(&self) -> Nodes {
+        Nodes {
+            default: 3,
+            ..RolledBack.nodes()
+        }
+    }
+
+    fn rare_states(&self) -> &'static [&'static str] {
+        rare::OF_SMALL
+    }
+
+    fn excuses(&self) -> &'static [(&'static str, u32)] {
+        rare::EXCUSES_OF_MEETINGS
+    }
+
+    fn has_whole_nodes(&self) -> bool {
+        false
+    }
+
+    fn run(&self, seed: u64, options: &Options) -> Outcome {
+        let streams = Streams::new(seed);
+        play(
+            seed,
+            &streams,
+            &Plan::draw_small(&streams, options),
+            options,
+        )
+    }
+}
+
 fn play(seed: u64, streams: &Streams, plan: &Plan, options: &Options) -> Outcome {
     let mut world = World::new(seed, Cluster::new(streams, plan.setup.clone()));
     world.trace_mut().record_lines(options.lines.clone());
@@ -140,15 +183,20 @@ fn play(seed: u64, streams: &Streams, plan: &Plan, options: &Options) -> Outcome
     let schedule = schedule.unwrap_or_else(|| plan.schedule(streams));
     let mut faults = Vec::new();
     let mut measured = Vec::new();
+    let until = plan.setup.until;
+    let cut_at = options.limit.filter(|it| *it < until.since(SimTime::ZERO));
     let result = catch(|| {
-        run(
+        trouble(
             &mut world,
             plan,
             &schedule,
-            streams,
-            &mut faults,
-            &mut measured,
-        )
+            cut_at.map_or(until, SimTime::from),
+        );
+        faults.extend_from_slice(world.recorded_faults());
+        match cut_at {
+            Some(_) => Ok(()),
+            None => recovers(&mut world, plan, streams, &mut measured),
+        }
     });
     if faults.is_empty() {
         faults = world.recorded_faults().to_vec();
@@ -174,17 +222,11 @@ fn play(seed: u64, streams: &Streams, plan: &Plan, options: &Options) -> Outcome
     }
 }
 
-fn run(
-    world: &mut Group,
-    plan: &Plan,
-    schedule: &FaultSchedule,
-    streams: &Streams,
-    faults: &mut Vec<FaultEvent>,
-    measured: &mut Vec<String>,
-) -> Result<(), String> {
+/// Starts the members, and lets things go wrong until `end`.
+fn trouble(world: &mut Group, plan: &Plan, schedule: &FaultSchedule, end: SimTime) {
     world.add_faults(schedule);
     let (environment, ctx) = world.environment_mut();
-    environment.begin(SimTime::ZERO, ctx);
+    environment.begin(plan.clients_at, ctx);
     for (at, node) in &plan.leaves {
         ctx.schedule(*at, Scheduled::Leave(*node));
     }
@@ -201,8 +243,16 @@ fn run(
         world.run_until(at);
         world.add_node();
     }
-    world.run_until(plan.setup.until);
-    faults.extend_from_slice(world.recorded_faults());
+    world.run_until(end.max(at));
+}
+
+/// Ends all faults, expects the group to go on, and judges the history.
+fn recovers(
+    world: &mut Group,
+    plan: &Plan,
+    streams: &Streams,
+    measured: &mut Vec<String>,
+) -> Result<(), String> {
     let mut rng = streams.stream("settle");
     let broken = heal(world, plan.breaks_minority, &mut rng);
     let went_on = settled(world, &broken, &plan.setup.preferences, &mut rng, measured)?;

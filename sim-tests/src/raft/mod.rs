@@ -21,5 +21,5 @@ mod sparse;
 mod trials;
 mod watch;
 
-pub use chaos::{Chaos, Meetings, RolledBack};
+pub use chaos::{Chaos, Meetings, RolledBack, Small};
 pub(crate) use plan::hasten_catching_up;

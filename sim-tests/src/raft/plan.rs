@@ -28,6 +28,9 @@ const TROUBLE: Duration = Duration::from_secs(25);
 /// In so many runs of a million all members leave but one.
 const EXODUS_PPM: u32 = 50_000;
 
+/// Commands and reads in a small run, at most.
+const FEW_OPERATIONS: u64 = 40;
+
 /// Faults of disks, and of the power.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct MorePlan {
@@ -48,6 +51,8 @@ pub(super) struct Plan {
     trials: Trials,
     /// Before this nothing goes wrong.
     calm_until: SimTime,
+    /// When the applications begin to ask for something.
+    pub(super) clients_at: SimTime,
     /// When each node starts.
     pub(super) starts: Vec<SimTime>,
     /// The nodes that leave the group, and when.
@@ -67,6 +72,24 @@ impl Plan {
     /// The same, for two parts that begin apart and then meet.
     pub(super) fn draw_meeting(streams: &Streams, options: &Options) -> Self {
         Self::draw_with(streams, options, Trials::draw_meeting)
+    }
+
+    /// A plan of any kind for few members and few operations.
+    pub(super) fn draw_small(streams: &Streams, options: &Options) -> Self {
+        let rng = &mut streams.stream("plan/kind");
+        let voters = [3, 3, 5][below(rng, 3) as usize];
+        let options = &Options {
+            nodes: options.nodes.or(Some(voters)),
+            ..options.clone()
+        };
+        let plan = match below(rng, 5) {
+            0 => Self::draw(streams, options),
+            1 => Self::draw(streams, options).with_rollbacks(streams),
+            2 => Self::draw_meeting(streams, options),
+            3 => Self::draw_with(streams, options, Trials::draw_losses),
+            _ => Self::draw_with(streams, options, Trials::draw_alone),
+        };
+        plan.with_few_operations(streams)
     }
 
     fn draw_with(
@@ -171,6 +194,7 @@ impl Plan {
             more,
             trials,
             calm_until,
+            clients_at: SimTime::ZERO,
             starts,
             leaves,
             breaks_minority: chance(rng, 400_000),
@@ -196,6 +220,36 @@ impl Plan {
         self
     }
 
+    /// The same with few operations, which begin where something happens, and with a snapshot after every few entries.
+    fn with_few_operations(mut self, streams: &Streams) -> Self {
+        let rng = &mut streams.stream("plan/small");
+        let config = &mut self.setup.config;
+        if chance(rng, 500_000) {
+            config.snapshot_interval = 1 + below(rng, 4);
+            config.log_window = below(rng, config.snapshot_interval * 2);
+        }
+        let unit = config.election_timeout;
+        let workload = &mut self.setup.workload;
+        workload.operations_max = FEW_OPERATIONS;
+        // They take half an election timeout to 32 of them.
+        workload.every = unit * (1 << below(rng, 7)) / 2 * self.setup.nodes / FEW_OPERATIONS as u32;
+        let mut any_of = |times: &[SimTime]| {
+            times
+                .get(below(rng, times.len().max(1) as u64) as usize)
+                .copied()
+        };
+        let begin = match self.trials.beginning {
+            Beginning::Apart(.., meet_at) => any_of(&[meet_at, meet_at + unit, meet_at + unit * 2]),
+            Beginning::Alone => any_of(&self.starts[1..]),
+            Beginning::Together => {
+                let events = self.schedule(streams).events;
+                any_of(&events.iter().map(|event| event.at).collect::<Vec<_>>())
+            }
+        };
+        self.clients_at = begin.unwrap_or(self.calm_until);
+        self
+    }
+
     pub(super) fn describe(&self) -> Vec<String> {
         vec![
             format!("{:?}", self.setup),
@@ -203,8 +257,8 @@ impl Plan {
             format!("{:?}", self.more),
             format!("{:?}", self.trials),
             format!(
-                "calm until {}, starts at {:?}",
-                self.calm_until, self.starts
+                "calm until {}, starts at {:?}, clients from {}",
+                self.calm_until, self.starts, self.clients_at
             ),
             format!(
                 "leaves {:?}, a minority stays broken {}",

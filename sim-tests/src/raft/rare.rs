@@ -149,6 +149,17 @@ pub(super) const OF_MEETINGS: &[&str] = &[
     MERGED,
 ];
 
+/// Those that few operations are enough for.
+pub(super) const OF_SMALL: &[&str] = &[
+    TAIL_AT_ELECTION,
+    TRUNCATED,
+    RESTORED,
+    ROLLED_BACK_VOTE,
+    SEALED_IN_VAIN,
+    MERGED,
+    RECOVERED,
+];
+
 /// Those that excuse a run from showing that a group goes on, and how many runs of a million may have each.
 pub(super) const EXCUSES: &[(&str, u32)] = &[
     (CAUGHT_IN_CHANGE, 5_000),

@@ -97,10 +97,8 @@ impl Trials {
         };
         let rng = &mut streams.stream("plan/slow founder");
         let may_forget = beginning == Beginning::Alone && config.storage == StorageClass::Durable;
-        let slow_creator = (may_forget && chance(rng, 500_000)).then(|| Churn {
-            every: between(rng, unit * 2, unit * 8),
-            lasts: between(rng, unit / 2, unit * 2),
-        });
+        let slow_creator =
+            (may_forget && chance(rng, 500_000)).then(|| draw_slow_creator(rng, unit));
         if beginning != Beginning::Together {
             config.creation = draw_early_creation(rng);
         }
@@ -129,13 +127,34 @@ impl Trials {
         };
         trials.beginning = beginning;
         // Of those that have a seal not all may live to see it committed.
-        trials.majorities = chance(rng, 600_000).then(|| Churn {
-            every: between(rng, unit, unit * 6),
-            lasts: between(rng, unit, unit * 4),
-        });
+        trials.majorities = chance(rng, 600_000).then(|| draw_majorities(rng, unit));
         trials.slow_creator = None;
         config.creation = draw_early_creation(rng);
         trials
+    }
+
+    /// The same, for a group in memory that loses its majority again and again.
+    pub(super) fn draw_losses(streams: &Streams, members: u32, config: &mut Config) -> Self {
+        config.storage = StorageClass::Volatile;
+        let rng = &mut streams.stream("plan/losses");
+        Self {
+            majorities: Some(draw_majorities(rng, config.election_timeout)),
+            ..Self::draw(streams, members, config)
+        }
+    }
+
+    /// The same, for a durable group that one node with a slow disk creates alone.
+    pub(super) fn draw_alone(streams: &Streams, members: u32, config: &mut Config) -> Self {
+        config.storage = StorageClass::Durable;
+        let trials = Self::draw(streams, members, config);
+        let rng = &mut streams.stream("plan/alone");
+        config.creation = draw_early_creation(rng);
+        Self {
+            beginning: Beginning::Alone,
+            far_apart: None,
+            slow_creator: Some(draw_slow_creator(rng, config.election_timeout)),
+            ..trials
+        }
     }
 
     /// When a node starts that would start at `at`.
@@ -195,6 +214,21 @@ impl FarApart {
             latency: Latency::constant(between(rng, unit / 2, unit * 3 / 2)),
             until: from + unit * 10 + between(rng, Duration::ZERO, unit * 20),
         }
+    }
+}
+
+/// Majorities that crash soon after one another.
+fn draw_majorities(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
+    Churn {
+        every: between(rng, unit, unit * 6),
+        lasts: between(rng, unit, unit * 4),
+    }
+}
+
+fn draw_slow_creator(rng: &mut ChaCha8Rng, unit: Duration) -> Churn {
+    Churn {
+        every: between(rng, unit * 2, unit * 8),
+        lasts: between(rng, unit / 2, unit * 2),
     }
 }
 
