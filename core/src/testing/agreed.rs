@@ -361,16 +361,19 @@ impl Agreed {
         self.had_several_voters || self.origin.is_some_and(|origin| origin.was_group)
     }
 
-    /// Whether its creation had several voters, and there were several still when its first command was applied. What a voter has written
+    /// Whether its creation had several voters, and it had commands and several voters at one time before `end`. What a voter has written
     /// after the others had left weighs no more than what a newcomer has written alone.
-    pub(super) fn was_begun_by_several(&self) -> bool {
+    pub(super) fn had_data_as_a_group(&self, end: Index) -> bool {
+        let has_several = |(_, of): &(Index, Configuration)| of.voters.len() > 1;
+        let before = |index: Index| self.configurations.partition_point(|(at, _)| *at < index);
+        let created = self
+            .configurations
+            .first()
+            .filter(|(at, _)| *at == Index(1));
         let first_command = self.effects.values().map(|(index, _)| *index).min();
-        let mut until_then = (self.configurations.iter())
-            .take_while(|(at, _)| first_command.is_none_or(|first| *at < first));
-        let created = until_then.next();
-        let is_created_by_several =
-            created.is_some_and(|(at, of)| *at == Index(1) && of.voters.len() > 1);
-        is_created_by_several && until_then.last().is_none_or(|(_, of)| of.voters.len() > 1)
+        let in_force = before(first_command.unwrap_or(Index(1))).saturating_sub(1);
+        let mut since = self.configurations[..before(end)].iter().skip(in_force);
+        created.is_some_and(has_several) && since.any(has_several)
     }
 
     /// The last voters known to be committed.

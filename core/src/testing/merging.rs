@@ -156,7 +156,7 @@ impl Ledger {
                 "{seal:?}, and the one that stays has {has} commands"
             );
             assert!(
-                is_group || !agreed.was_begun_by_several() || seal.weight.commands == 0,
+                is_group || !agreed.had_data_as_a_group(seal.at.index) || seal.weight.commands == 0,
                 "a group with data is discarded for a newcomer that created a group alone: {seal:?}"
             );
         }

@@ -104,7 +104,11 @@ impl<R: Runner> Search<'_, R> {
         if self.runner.is_over() || self.passed.contains(&tried) {
             return false;
         }
-        let limit = self.failed.after * 5 / 4 + Duration::from_secs(5);
+        let limit = match self.failed.after {
+            // A panic has taken the time of the failure along.
+            Duration::ZERO => Duration::MAX,
+            after => after * 5 / 4 + Duration::from_secs(5),
+        };
         let Some(failed) = self.runner.run(&tried, limit) else {
             self.passed.push(tried);
             return false;

@@ -153,7 +153,7 @@ fn the_last_goes_on(seed: u64, storage: Storage, later: Duration) {
         let (told, has_left) = (told.clone(), has_left.clone());
         watch_the_last(control, told, has_left, later)
     });
-    simulation.run().unwrap();
+    simulation.run().expect("the last one goes on");
 }
 
 /// Cuts c off, lets the others leave meanwhile, and expects c to go on soon after it is back.

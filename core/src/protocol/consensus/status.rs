@@ -51,7 +51,7 @@ pub struct Status<'a> {
     pub phase: Phase,
     /// Why the group has lost its quorum, where it does as far as the member knows.
     pub stalled: Option<&'a Stalled>,
-    /// The peers that were missing at any time since the group lost its quorum. The node stays connected with them, or tries to, though they
+    /// The peers that were missing at any time since the group lost its quorum, and still matter. The node stays connected with them, or tries to, though they
     /// may have left the group.
     pub sought: &'a BTreeSet<PeerId>,
     /// The leader has said that this node may be stopped now: the others go on without it.

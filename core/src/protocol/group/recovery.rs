@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::merging::{Destination, Why};
-use super::state::{Decision, Group, Order, Round};
+use super::state::{Decision, Group, Order, Recovering, Round};
 use super::survey::{Answer, Finding, Left, Survey};
 use crate::id::PeerId;
 use crate::protocol::consensus::{
@@ -352,8 +352,9 @@ impl Group {
         let is_new = before.is_none();
         // A proof takes the answers of all in one round. A node that has left and has answered is missing no longer; were its connection
         // closed for that, two such nodes could answer in turn for ever.
-        let peers = missing.iter().map(|member| member.peer);
-        self.recovering.sought.extend(peers);
+        let Recovering { sought, known, .. } = &mut self.recovering;
+        sought.retain(|peer| known.iter().any(|member| member.peer == *peer));
+        sought.extend(missing.iter().map(|member| member.peer));
         let stalled = Stalled {
             generation,
             missing,

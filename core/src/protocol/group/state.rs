@@ -210,7 +210,7 @@ pub(in crate::protocol) struct Recovering {
     pub(super) rounds: u32,
     /// What was reported, and when.
     pub(super) stalled: Option<(Stalled, Instant)>,
-    /// The peers that were reported as missing, in any round.
+    /// The peers that were reported as missing in any round, and are still named.
     pub(super) sought: BTreeSet<PeerId>,
     /// It is to recover without proof.
     pub(super) order: Option<Order>,
