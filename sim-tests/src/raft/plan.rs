@@ -77,12 +77,14 @@ impl Plan {
     /// A plan of any kind for few members and few operations.
     pub(super) fn draw_small(streams: &Streams, options: &Options) -> Self {
         let rng = &mut streams.stream("plan/kind");
-        let voters = [3, 3, 5][below(rng, 3) as usize];
+        let (drawn, kind) = ([3, 3, 5][below(rng, 3) as usize], below(rng, 5));
+        // Of three, one is left when the majority is gone: it has nobody to disagree with.
+        let voters = if kind == 3 { 5 } else { drawn };
         let options = &Options {
             nodes: options.nodes.or(Some(voters)),
             ..options.clone()
         };
-        let plan = match below(rng, 5) {
+        let plan = match kind {
             0 => Self::draw(streams, options),
             1 => Self::draw(streams, options).with_rollbacks(streams),
             2 => Self::draw_meeting(streams, options),

@@ -136,10 +136,14 @@ impl Trials {
     /// The same, for a group in memory that loses its majority again and again.
     pub(super) fn draw_losses(streams: &Streams, members: u32, config: &mut Config) -> Self {
         config.storage = StorageClass::Volatile;
+        let trials = Self::draw(streams, members, config);
+        let unit = config.election_timeout;
         let rng = &mut streams.stream("plan/losses");
+        // So soon that a recovery without proof may overtake one with proof.
+        config.recover_after = chance(rng, 750_000).then(|| between(rng, unit, unit * 3));
         Self {
-            majorities: Some(draw_majorities(rng, config.election_timeout)),
-            ..Self::draw(streams, members, config)
+            majorities: Some(draw_majorities(rng, unit)),
+            ..trials
         }
     }
 
