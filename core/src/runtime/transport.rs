@@ -125,6 +125,12 @@ pub trait Connection: Send + Sync + 'static {
     /// The smoothed round-trip time of the path (RFC 9002, section 5.3).
     fn rtt(&self) -> Duration;
 
+    /// For how long the streams of this connection may take no bytes although the peer reads them: the time in which the path, at its present rate,
+    /// carries all that the connection buffers. Default: zero, for a transport that makes room with each packet that is acknowledged.
+    fn drain_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// A number that has grown when it is asked again, if packets of the peer have arrived meanwhile.
     fn received(&self) -> u64;
 

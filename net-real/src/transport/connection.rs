@@ -20,6 +20,9 @@ use super::error::{LocalClose, var_int};
 use super::identity::peer_of_chain;
 use super::stream::{QuicRecvStream, QuicSendStream};
 
+/// A path may be so many times slower than its congestion window says at one moment: the window swings, and lost packets are sent again.
+const DRAIN_MARGIN: u32 = 3;
+
 /// A QUIC connection whose handshake is done.
 pub(super) struct QuicConnection {
     inner: quinn::Connection,
@@ -30,6 +33,8 @@ pub(super) struct QuicConnection {
     /// Open streams that the peer may have begun now, and the most that it ever may.
     streams_permitted: AtomicU32,
     streams_max: u32,
+    /// Bytes that were written and are not acknowledged, at most.
+    send_window: u32,
 }
 
 /// Counted by its references: each half of a stream that the peer has opened holds one.
@@ -53,6 +58,7 @@ impl QuicConnection {
             accepted: Arc::new(AcceptedHalf),
             streams_permitted: AtomicU32::new(endpoint.tuning.streams_at_first()),
             streams_max: endpoint.tuning.streams_max,
+            send_window: endpoint.tuning.send_window,
         })
     }
 
@@ -117,6 +123,14 @@ impl Connection for QuicConnection {
 
     fn rtt(&self) -> Duration {
         self.inner.rtt()
+    }
+
+    fn drain_time(&self) -> Duration {
+        // Quinn makes room only when a whole write is acknowledged, and sends the writes of all streams in turn.
+        let path = self.inner.stats().path;
+        let round_trips = u64::from(self.send_window).div_ceil(path.cwnd.max(1));
+        path.rtt
+            .saturating_mul((round_trips as u32).saturating_mul(DRAIN_MARGIN))
     }
 
     fn received(&self) -> u64 {

@@ -1,5 +1,5 @@
 //! `streams-crowd`: five hundred consumers of one producer, of which one takes nothing: it is dropped for it, and the
-//! others miss nothing.
+//! others miss nothing. At full depth forty consumers share a few connections, which are too narrow for all of them at once.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,19 +19,45 @@ use crate::{Nodes, Options, Outcome, Scenario};
 /// The scenario `streams-crowd`.
 pub struct Crowd;
 
-/// So many consumers take everything, and one nothing.
-const TAKERS: usize = 499;
-/// More than these bytes are never on their way to one consumer: what the simulated connections hold of a stream at both
-/// ends, and its shares of the queues.
-const UNDER_WAY_MAX: usize = 640 * 1_024;
-/// How long all may take.
-const LIMIT: Duration = Duration::from_secs(120);
+/// How large a run is.
+#[derive(Clone, Copy)]
+struct Size {
+    hosts: Nodes,
+    /// So many consumers take everything, and one nothing.
+    takers: usize,
+    /// More than these bytes are never on their way to one consumer: what the connections hold of a stream at both
+    /// ends, and its shares of the queues.
+    under_way_max: usize,
+    /// How long all may take.
+    limit: Duration,
+}
+
+const FAST_DEPTH: Size = Size {
+    hosts: HOSTS,
+    takers: 499,
+    under_way_max: 640 * 1_024,
+    limit: Duration::from_secs(120),
+};
+
+/// QUIC holds more of a stream, and is slow where packets overtake each other.
+const FULL_DEPTH: Size = Size {
+    hosts: Nodes {
+        default: HOSTS.min,
+        ..HOSTS
+    },
+    takers: 39,
+    under_way_max: 1_280 * 1_024,
+    limit: Duration::from_secs(1_200),
+};
+
 /// How often it is looked at how far all are.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// What a run sends.
 #[derive(Clone, Copy, Debug)]
 struct Load {
+    /// The consumers, with the one that takes nothing.
+    consumers: usize,
     messages: u64,
     /// Bytes of each message.
     len: usize,
@@ -45,7 +71,7 @@ impl Scenario for Crowd {
     }
 
     fn description(&self) -> &'static str {
-        "of 500 consumers of one producer one takes nothing, and the others miss nothing"
+        "of 500 consumers (40 at full depth) of one producer one takes nothing, and the others miss nothing"
     }
 
     fn nodes(&self) -> Nodes {
@@ -57,11 +83,15 @@ impl Scenario for Crowd {
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let hosts = options.nodes(HOSTS) as usize - 1;
-        let load = draw(&Streams::new(seed));
+        let size = match options.full_depth {
+            true => FULL_DEPTH,
+            false => FAST_DEPTH,
+        };
+        let hosts = options.nodes(size.hosts) as usize - 1;
+        let load = draw(&Streams::new(seed), size);
         let findings = Findings::default();
         let (done, dropped) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
-        let simulation = Simulation::new(seed).duration(LIMIT * 2);
+        let simulation = Simulation::new(seed).duration(size.limit * 2);
         // The last host has the one that takes nothing as well.
         let stopped = simulation.peer_id(&name(hosts));
         let counted = dropped.clone();
@@ -69,7 +99,7 @@ impl Scenario for Crowd {
             produce(network, load, stopped, counted.clone())
         });
         for host in 1..=hosts {
-            let takers = TAKERS / hosts + usize::from(host <= TAKERS % hosts);
+            let takers = size.takers / hosts + usize::from(host <= size.takers % hosts);
             let done = done.clone();
             simulation = simulation.service(&name(host), move |network| {
                 consume(network, load, takers, host == hosts, done.clone())
@@ -79,7 +109,7 @@ impl Scenario for Crowd {
         let simulation = simulation.script(move |control| {
             let (done, dropped, findings) = (done.clone(), dropped.clone(), noted.clone());
             async move {
-                let result = script(&control, &done, &dropped).await;
+                let result = script(&control, size, &done, &dropped).await;
                 findings.measure(format!("all have everything after {:?}", control.elapsed()));
                 findings.conclude(result);
             }
@@ -88,12 +118,13 @@ impl Scenario for Crowd {
     }
 }
 
-fn draw(streams: &Streams) -> Load {
+fn draw(streams: &Streams, size: Size) -> Load {
     let mut rng = streams.stream("load");
     let len = 1_024 + below(&mut rng, 20_000) as usize;
     let buffer = 1 + below(&mut rng, 4) as usize;
-    let messages = (UNDER_WAY_MAX / len + 2 * buffer) as u64;
+    let messages = (size.under_way_max / len + 2 * buffer) as u64;
     Load {
+        consumers: size.takers + 1,
         messages,
         len,
         buffer,
@@ -109,7 +140,11 @@ async fn produce(
 ) -> AppResult {
     let producer = network.streams().producer::<Raw>();
     let mut producer = producer.with_buffer_size(load.buffer).build()?;
-    producer.when().subscribed().minimum_of(TAKERS + 1).await;
+    producer
+        .when()
+        .subscribed()
+        .minimum_of(load.consumers)
+        .await;
     let mut events = producer.events();
     let mut sending = std::pin::pin!(async {
         for number in 0..load.messages {
@@ -170,13 +205,14 @@ async fn take(mut consumer: Consumer<Raw>, load: Load) -> Consumer<Raw> {
 
 async fn script(
     control: &Control,
+    Size { takers, limit, .. }: Size,
     done: &Cell<usize>,
     dropped: &Cell<usize>,
 ) -> Result<(), String> {
-    while done.get() < TAKERS || dropped.get() == 0 {
-        if control.elapsed() > LIMIT {
+    while done.get() < takers || dropped.get() == 0 {
+        if control.elapsed() > limit {
             return Err(format!(
-                "after {LIMIT:?} only {} of {TAKERS} have everything, and who takes nothing was dropped {} times",
+                "after {limit:?} only {} of {takers} have everything, and who takes nothing was dropped {} times",
                 done.get(),
                 dropped.get()
             ));

@@ -368,12 +368,12 @@ impl Host for Worker {
             }
             Output::Examine => {
                 let (full, waiting) = self.core.fanout.examine();
+                let moved = self.moved_by_node();
                 let waiting = waiting.into_iter().filter_map(|id| {
-                    let end = &self.live.get(&id)?.end;
-                    // Progress is what the transport has taken, not the queue's segments: a batch is taken at once and
-                    // may take long to be written, and the next is taken only when all of it has been.
+                    let Live { peer, end } = self.live.get(&id)?;
                     // A consumer that is sent no more than it may be is not to blame.
-                    (!end.is_held()).then(|| (id, end.moved()))
+                    let moved = *moved.get(peer)?;
+                    (!end.is_held()).then(|| (id, moved, end.drain_time()))
                 });
                 let waiting = waiting.collect();
                 self.follow_ups.push_back(Input::Examined { full, waiting });
@@ -427,6 +427,21 @@ impl Host for Worker {
 }
 
 impl Worker {
+    /// The bytes that the transport has taken for the consumers of each node, but for those that are sent the past.
+    ///
+    /// That is their progress, not the queue's segments: a batch is taken at once and may take long to be written. The consumers of one node
+    /// share a connection, and QUIC gives its room to whichever writer asks first. So a consumer may get nothing for seconds while the others get
+    /// all. The others run out of messages where it really holds up the queue.
+    fn moved_by_node(&self) -> BTreeMap<PeerId, u64> {
+        let mut moved = BTreeMap::new();
+        for id in self.core.fanout.queued() {
+            if let Some(Live { peer, end }) = self.live.get(&id) {
+                *moved.entry(*peer).or_default() += end.moved();
+            }
+        }
+        moved
+    }
+
     /// Whether those consumers are accepted of whom `is_asked` says so.
     fn verdicts(&self, is_asked: impl Fn(&PeerId) -> bool) -> Input {
         let waiting = self.waiting.values().map(|waiting| waiting.peer);

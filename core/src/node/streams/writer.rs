@@ -23,7 +23,7 @@ use crate::protocol::streams::egress::Egress;
 use crate::protocol::streams::producer::SubscriptionId;
 use crate::protocol::streams::segment::marker;
 use crate::protocol::streams::{Criteria, Marker, Place, ProducerInstance, Refusal, Reply};
-use crate::runtime::{Clock, SendStream, StreamError};
+use crate::runtime::{Clock, Connection, SendStream, StreamError};
 use crate::time::Duration;
 use crate::wire::CloseCode;
 
@@ -43,6 +43,8 @@ pub(super) struct End {
     held: AtomicBool,
     /// The bytes of segments that the transport has taken.
     moved: AtomicU64,
+    /// The connection, once the consumer is served.
+    connection: OnceLock<Arc<dyn Connection>>,
 }
 
 impl End {
@@ -55,6 +57,11 @@ impl End {
 
     pub(super) fn is_held(&self) -> bool {
         self.held.load(Ordering::Relaxed)
+    }
+
+    /// See [`Connection::drain_time`].
+    pub(super) fn drain_time(&self) -> Duration {
+        (self.connection.get()).map_or(Duration::ZERO, |connection| connection.drain_time())
     }
 
     /// The bytes that the transport has taken for the consumer.
@@ -136,6 +143,7 @@ pub(super) async fn serve(request: Request, grant: Grant) {
     } = request;
     drop(permit);
     let (id, end, events) = (grant.id, grant.end.clone(), grant.events.clone());
+    end.connection.get_or_init(|| lease.connection().clone());
     grant.tasks.spawn(
         "stream leave",
         hear(id, frames, lease.clone(), end.clone(), events.clone()),

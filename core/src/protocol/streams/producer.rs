@@ -28,6 +28,9 @@ pub const CONSUMERS_MAX: usize = 16_384;
 /// The most consumers that wait for a place, whatever a producer is configured to.
 pub const WAITING_MAX: usize = 1_024;
 
+/// The longest that a slow connection excuses a consumer, beyond the lag timeout.
+const HIDDEN_MAX: Duration = Duration::from_secs(30);
+
 /// How often a full queue is looked at within the lag timeout: a consumer that is stuck is dropped after the timeout and
 /// at most this part of it more.
 const LOOKS_PER_TIMEOUT: u32 = 8;
@@ -109,8 +112,9 @@ pub enum Input {
         /// Whether the queue is full.
         full: bool,
         /// The subscriptions that the oldest message in the queue waits for, each with its progress: a number
-        /// that changes whenever it takes something, be it a part of a message.
-        waiting: Vec<(SubscriptionId, u64)>,
+        /// that changes whenever it takes something, be it a part of a message. And each with the time for which its connection
+        /// may hide that: it is waited for so much longer, up to 30 s.
+        waiting: Vec<(SubscriptionId, u64, Duration)>,
     },
     /// The last handle is gone, or the node shuts down.
     Retire,
@@ -445,7 +449,12 @@ impl Machine {
         }
     }
 
-    fn examined(&mut self, now: Instant, full: bool, waiting: Vec<(SubscriptionId, u64)>) {
+    fn examined(
+        &mut self,
+        now: Instant,
+        full: bool,
+        waiting: Vec<(SubscriptionId, u64, Duration)>,
+    ) {
         let Some(lag) = &mut self.lag else {
             return;
         };
@@ -455,12 +464,17 @@ impl Machine {
         }
         let former = std::mem::take(&mut lag.waiting);
         let mut stuck = Vec::new();
-        for (id, progress) in waiting {
+        for (id, progress, hidden) in waiting {
             let since = match former.get(&id) {
                 Some(&(before, since)) if before == progress => since,
                 Some(_) | None => now,
             };
-            if now.since(since) >= self.config.lag_timeout {
+            if now.since(since)
+                >= self
+                    .config
+                    .lag_timeout
+                    .saturating_add(hidden.min(HIDDEN_MAX))
+            {
                 stuck.push(id);
             } else {
                 lag.waiting.insert(id, (progress, since));
@@ -878,7 +892,7 @@ mod tests {
     fn examined(full: bool, waiting: &[(u64, u64)]) -> Input {
         let waiting = waiting
             .iter()
-            .map(|&(id, taken)| (SubscriptionId(id), taken))
+            .map(|&(id, taken)| (SubscriptionId(id), taken, Duration::ZERO))
             .collect();
         Input::Examined { full, waiting }
     }
@@ -948,6 +962,29 @@ mod tests {
                 disconnect(1, CloseCode::STREAM_TOO_SLOW)
             ]
         );
+    }
+
+    #[test]
+    fn a_consumer_behind_a_slow_connection_is_waited_for_longer_but_not_for_ever() {
+        for (hidden, dropped_after) in [(0, 1), (5, 6), (3_600, 31)] {
+            let mut machine = machine(Config::default());
+            handle(&mut machine, Instant::ZERO, ask(0, 1, 0));
+            handle(&mut machine, Instant::ZERO, Input::QueueFull);
+            let is_dropped = |seconds: &u64| {
+                let waiting = vec![(SubscriptionId(0), 7, Duration::from_secs(hidden))];
+                let now = Instant::ZERO + Duration::from_secs(*seconds);
+                let outputs = handle(
+                    &mut machine,
+                    now,
+                    Input::Examined {
+                        full: true,
+                        waiting,
+                    },
+                );
+                outputs.contains(&disconnect(0, CloseCode::STREAM_TOO_SLOW))
+            };
+            assert_eq!((0..60).find(is_dropped), Some(dropped_after));
+        }
     }
 
     #[test]

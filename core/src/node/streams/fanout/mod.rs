@@ -416,6 +416,11 @@ impl Fanout {
         (true, waiting.map(|(&id, _)| id).collect())
     }
 
+    /// The subscriptions that have a place in the queue.
+    pub(super) fn queued(&self) -> Vec<SubscriptionId> {
+        self.lock().cursors.keys().copied().collect()
+    }
+
     /// Sets whether messages are taken in although there may be nobody to send them to; and who is there, where nobody is who
     /// can read them.
     pub(super) fn set_online(&self, online: bool, unsuitable: Option<Unsuitable>) {
