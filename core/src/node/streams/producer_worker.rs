@@ -371,8 +371,8 @@ impl Host for Worker {
                 let moved = self.moved_by_node();
                 let waiting = waiting.into_iter().filter_map(|id| {
                     let Live { peer, end } = self.live.get(&id)?;
-                    // A consumer that is sent no more than it may be is not to blame.
                     let moved = *moved.get(peer)?;
+                    // A consumer that is sent no more than it may be is not to blame.
                     (!end.is_held()).then(|| (id, moved, end.drain_time()))
                 });
                 let waiting = waiting.collect();

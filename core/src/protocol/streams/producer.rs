@@ -469,12 +469,8 @@ impl Machine {
                 Some(&(before, since)) if before == progress => since,
                 Some(_) | None => now,
             };
-            if now.since(since)
-                >= self
-                    .config
-                    .lag_timeout
-                    .saturating_add(hidden.min(HIDDEN_MAX))
-            {
+            let excused = hidden.min(HIDDEN_MAX);
+            if now.since(since) >= self.config.lag_timeout.saturating_add(excused) {
                 stuck.push(id);
             } else {
                 lag.waiting.insert(id, (progress, since));
