@@ -47,6 +47,10 @@ pub struct QuicRuntime {
     tuning: Tuning,
     between: Between,
     /// The nodes of the public directory to begin with, where not those that everybody knows.
+    #[cfg_attr(
+        not(feature = "dht"),
+        expect(dead_code, reason = "there is no directory")
+    )]
     dht_nodes: Option<Vec<String>>,
 }
 
