@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 
 use crate::runtime::{RecvStream, SendStream, StreamError};
-use crate::wire::{CloseCode, FrameBuffer, FrameError};
+use crate::wire::{Chunks, CloseCode, FrameBuffer, FrameError};
 
 /// How much is taken from a stream at a time, in bytes.
 const READ_LEN: usize = 64 * 1_024;
@@ -50,8 +50,24 @@ impl FrameReader {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, FrameReadError>> {
+        self.poll_by(cx, FrameBuffer::next_frame)
+    }
+
+    /// The same in the chunks that it has arrived in.
+    pub(crate) fn poll_next_in_chunks(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Chunks>, FrameReadError>> {
+        self.poll_by(cx, FrameBuffer::next_frame_in_chunks)
+    }
+
+    fn poll_by<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        next: impl Fn(&mut FrameBuffer) -> Result<Option<T>, FrameError>,
+    ) -> Poll<Result<Option<T>, FrameReadError>> {
         loop {
-            if let Some(frame) = self.frames.next_frame()? {
+            if let Some(frame) = next(&mut self.frames)? {
                 return Poll::Ready(Ok(Some(frame)));
             }
             if self.ended {

@@ -1,10 +1,9 @@
 //! Frames: a length in front of each message on a stream.
 
-use std::collections::VecDeque;
-
 use bytes::{Buf, Bytes, BytesMut};
 use serde::Serialize;
 
+use super::chunks::Chunks;
 use super::codec::{EncodeError, encode_into};
 
 /// Chunks shorter than this are copied: one that is kept as it came keeps the whole packet that it came in,
@@ -87,12 +86,10 @@ pub fn append_header(len: usize, max: usize, out: &mut BytesMut) -> Result<(), F
 /// never with what a length field announces.
 #[derive(Debug)]
 pub struct FrameBuffer {
-    /// What has arrived and is not given out yet, in order; no chunk is empty.
-    chunks: VecDeque<Bytes>,
+    /// What has arrived and is not given out yet, in order.
+    chunks: Chunks,
     /// Small chunks that came after those, copied together.
     tail: BytesMut,
-    /// The bytes in `chunks` and `tail`.
-    len: usize,
     frame_len_max: usize,
 }
 
@@ -101,9 +98,8 @@ impl FrameBuffer {
     #[must_use]
     pub fn new(frame_len_max: usize) -> Self {
         Self {
-            chunks: VecDeque::new(),
+            chunks: Chunks::default(),
             tail: BytesMut::new(),
-            len: 0,
             frame_len_max,
         }
     }
@@ -115,25 +111,24 @@ impl FrameBuffer {
 
     /// Appends what has arrived.
     pub fn push(&mut self, chunk: Bytes) {
-        self.len += chunk.len();
         if chunk.len() < COPIED_LEN_MAX {
             self.tail.extend_from_slice(&chunk);
         } else {
             self.end_tail();
-            self.chunks.push_back(chunk);
+            self.chunks.push(chunk);
         }
     }
 
     fn end_tail(&mut self) {
         if !self.tail.is_empty() {
-            self.chunks.push_back(self.tail.split().freeze());
+            self.chunks.push(self.tail.split().freeze());
         }
     }
 
     /// True where nothing has arrived that was not given out.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.len == 0
+    pub fn is_empty(&self) -> bool {
+        !self.chunks.has_remaining() && self.tail.is_empty()
     }
 
     /// The next whole frame, without its length field; `None` until more arrives.
@@ -141,62 +136,40 @@ impl FrameBuffer {
     /// # Errors
     /// [`FrameError::TooLarge`], now and for ever, once a longer frame is announced.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
-        if self.len < FRAME_HEADER_LEN {
-            return Ok(None);
-        }
-        let len = self.announced_len();
+        let len = self.begin_frame()?;
+        Ok(len.map(|len| self.chunks.copy_to_bytes(len)))
+    }
+
+    /// The same as [`next_frame`](Self::next_frame), in the chunks that it has arrived in: nothing is copied.
+    ///
+    /// # Errors
+    /// As [`next_frame`](Self::next_frame).
+    pub fn next_frame_in_chunks(&mut self) -> Result<Option<Chunks>, FrameError> {
+        let len = self.begin_frame()?;
+        Ok(len.map(|len| self.chunks.split_to(len)))
+    }
+
+    /// Takes the length field of the next frame, where all of that frame has arrived.
+    fn begin_frame(&mut self) -> Result<Option<usize>, FrameError> {
+        let (len, arrived) = {
+            let mut arrived = self.chunks.peek().chain(&self.tail[..]);
+            let Ok(len) = arrived.try_get_u32_le() else {
+                return Ok(None);
+            };
+            (len as usize, arrived.remaining())
+        };
         if len > self.frame_len_max {
             return Err(FrameError::TooLarge {
                 len,
                 max: self.frame_len_max,
             });
         }
-        if self.len < FRAME_HEADER_LEN + len {
+        if arrived < len {
             return Ok(None);
         }
         self.end_tail();
-        self.take(FRAME_HEADER_LEN);
-        Ok(Some(self.take(len)))
-    }
-
-    fn announced_len(&self) -> usize {
-        let mut header = [0; FRAME_HEADER_LEN];
-        let chunks = self.chunks.iter().flat_map(|chunk| chunk.iter());
-        let bytes = chunks.chain(&self.tail);
-        for (slot, byte) in header.iter_mut().zip(bytes) {
-            *slot = *byte;
-        }
-        u32::from_le_bytes(header) as usize
-    }
-
-    /// Removes the first `len` bytes, of which there are enough.
-    fn take(&mut self, len: usize) -> Bytes {
-        self.len -= len;
-        let mut gathered = BytesMut::new();
-        while let Some(first) = self.chunks.front_mut() {
-            let missing = len - gathered.len();
-            if gathered.is_empty() && first.len() >= missing {
-                let taken = first.split_to(missing);
-                self.drop_empty_front();
-                return taken;
-            }
-            // All of it has arrived. A buffer that grew part by part would copy it twice.
-            gathered.reserve(missing);
-            let part = missing.min(first.len());
-            gathered.extend_from_slice(&first[..part]);
-            first.advance(part);
-            self.drop_empty_front();
-            if gathered.len() == len {
-                break;
-            }
-        }
-        gathered.freeze()
-    }
-
-    fn drop_empty_front(&mut self) {
-        if self.chunks.front().is_some_and(Bytes::is_empty) {
-            self.chunks.pop_front();
-        }
+        self.chunks.advance(FRAME_HEADER_LEN);
+        Ok(Some(len))
     }
 }
 

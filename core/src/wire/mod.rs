@@ -5,6 +5,7 @@
 //! recursive, are decoded by [`decode_bounded`].
 
 mod bounded;
+mod chunks;
 mod close;
 mod codec;
 mod frame;
@@ -12,6 +13,7 @@ mod hello;
 
 pub(crate) use bounded::Values;
 pub use bounded::{DEPTH_MAX, FREE_ELEMENTS, decode_bounded};
+pub use chunks::Chunks;
 pub use close::CloseCode;
 pub(crate) use codec::is_encoded_as;
 pub use codec::{DecodeError, EncodeError, decode, encode, encode_into, encoded_len};

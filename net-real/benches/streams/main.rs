@@ -195,18 +195,23 @@ async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) ->
     producer.when().subscribed().minimum_of(consumers).await;
     let message = Raw::from(vec![7; len]);
     let started = Instant::now();
-    match calls {
-        Calls::One => {
-            for _ in 0..messages {
-                let fed = producer.feed(message.clone()).await;
-                fed.expect("it has consumers");
+    // In a task, as bare quinn is written to.
+    let sending = tokio::spawn(async move {
+        match calls {
+            Calls::One => {
+                for _ in 0..messages {
+                    let fed = producer.feed(message.clone()).await;
+                    fed.expect("it has consumers");
+                }
+            }
+            Calls::Many => {
+                let all = std::iter::repeat_n(message, messages);
+                producer.send_many(all).await.expect("it has consumers");
             }
         }
-        Calls::Many => {
-            let all = std::iter::repeat_n(message, messages);
-            producer.send_many(all).await.expect("it has consumers");
-        }
-    }
+        producer
+    });
+    let _producer = sending.await.expect("no panic");
     let mut nodes = Vec::new();
     for reader in readers {
         nodes.push(reader.await.expect("nothing is lost"));

@@ -103,6 +103,11 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// What waits for the application, in bytes, about.
+    pub(super) fn bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
     /// Lets a subscription put in messages.
     pub(super) fn begin(&self, attempt: AttemptId, accepted: Place) {
         let next = accepted.next;

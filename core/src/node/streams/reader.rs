@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +19,9 @@ use crate::node::connections::{Connections, Lease, LinkError};
 use crate::node::framed::{FrameReadError, FrameReader, write_all};
 use crate::node::tasks::Tasks;
 use crate::protocol::streams::consumer::AttemptId;
-use crate::protocol::streams::segment::{FRAME_LEN_MAX, Progress, Segment, parse_marker};
+use crate::protocol::streams::segment::{
+    FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
+};
 use crate::protocol::streams::{
     BEGINNINGS_SINCE, Beginning, HANDSHAKE_LEN_MAX, Marker, Place, ProducerInstance, Refusal,
     Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, Verdict,
@@ -27,13 +29,17 @@ use crate::protocol::streams::{
 use crate::runtime::{ConnectionError, RecvStream, SendStream, StreamError};
 use crate::schema::{Difference, Fit, Schema};
 use crate::time::Duration;
-use crate::wire::{CloseCode, decode, encode_frame};
+use crate::wire::{Chunks, CloseCode, decode, encode_frame};
 
 /// How long a producer is given to answer, once it is connected.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A schema in memory takes so many times what its description does, about.
 const SCHEMA_COST: usize = 8;
+
+/// So many bytes of messages wait in the packets that they have arrived in, at most. These may have much of other streams too, so what
+/// waits behind that is copied out of them.
+const IN_PACKETS_MAX: usize = 2 << 20;
 
 /// No message takes so long.
 const DELAY_MAX: Duration = Duration::from_secs(3_600);
@@ -239,7 +245,7 @@ impl Reader {
                     has_left = true;
                     halves.send.finish();
                 }
-                halves.frames.poll_next(cx)
+                halves.frames.poll_next_in_chunks(cx)
             });
             let Some(frame) = checked(frame.await, lease)? else {
                 return Ok(());
@@ -251,16 +257,17 @@ impl Reader {
     /// Takes in a frame, once there is room in the inbox.
     async fn take(
         &mut self,
-        frame: Bytes,
+        frame: Chunks,
         progress: &mut Progress,
         lease: &Lease,
     ) -> Result<(), End> {
-        if let Some((first, marker)) =
-            parse_marker(&frame).map_err(|error| violation(lease, &error))?
+        if !has_messages(&frame)
+            && let Some((first, marker)) = parse_marker(&frame.clone().into_bytes())
+                .map_err(|error| violation(lease, &error))?
         {
             return self.heed(first, marker, progress, lease).await;
         }
-        let len = frame.len();
+        let len = frame.remaining();
         let segment = if self.subscribe.criteria.is_some() {
             Segment::parse_selected(frame)
         } else {
@@ -358,7 +365,10 @@ impl Reader {
     }
 
     /// Puts a segment into the inbox, once there is room.
-    async fn put(&self, segment: Segment) {
+    async fn put(&self, mut segment: Segment) {
+        if self.inbox.bytes() + segment.len() > IN_PACKETS_MAX {
+            segment.gather();
+        }
         let from = self.subscription.clone();
         let mut delivery = Some(Delivery { segment, from });
         let attempt = self.subscription.attempt;
@@ -475,10 +485,7 @@ async fn reply_of(frames: &mut FrameReader, lease: &Lease) -> Result<Reply, End>
     decode(&reply).map_err(|error| violation(lease, &error))
 }
 
-fn checked(
-    frame: Result<Option<Bytes>, FrameReadError>,
-    lease: &Lease,
-) -> Result<Option<Bytes>, End> {
+fn checked<T>(frame: Result<T, FrameReadError>, lease: &Lease) -> Result<T, End> {
     match frame {
         Ok(frame) => Ok(frame),
         Err(FrameReadError::Stream(error)) => Err(error.into()),

@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::Marker;
 use crate::time::WallTime;
-use crate::wire::{FRAME_HEADER_LEN, FrameBuffer, decode, encode_into};
+use crate::wire::{Chunks, FRAME_HEADER_LEN, FrameBuffer, decode, encode_into};
 
 /// The bytes of a segment's header, after the length of the frame.
 pub const HEADER_LEN: usize = 20;
@@ -309,6 +309,11 @@ pub(crate) fn without_messages(first: u64, at: WallTime, said: &impl Serialize) 
     out.freeze()
 }
 
+/// Whether `frame` (without the frame's length) says that it has messages.
+pub(crate) fn has_messages(frame: &Chunks) -> bool {
+    frame.remaining() >= HEADER_LEN && Header::read(&mut frame.peek()).count > 0
+}
+
 /// What `frame` (without the frame's length) says, and the first message of which it does, where it is a marker; `None` where it has messages.
 ///
 /// # Errors
@@ -380,7 +385,7 @@ pub struct Segment {
     left: u32,
     at: WallTime,
     selected: bool,
-    messages: Bytes,
+    messages: Chunks,
 }
 
 impl Segment {
@@ -389,20 +394,20 @@ impl Segment {
     ///
     /// # Errors
     /// [`SegmentError`] where it is none.
-    pub fn parse(frame: Bytes) -> Result<Self, SegmentError> {
-        Self::parse_either(frame, false)
+    pub fn parse(frame: impl Into<Chunks>) -> Result<Self, SegmentError> {
+        Self::parse_either(frame.into(), false)
     }
 
     /// The selected segment that is `frame`, as [`parse`](Self::parse).
     ///
     /// # Errors
     /// [`SegmentError`] where it is none.
-    pub fn parse_selected(frame: Bytes) -> Result<Self, SegmentError> {
-        Self::parse_either(frame, true)
+    pub fn parse_selected(frame: impl Into<Chunks>) -> Result<Self, SegmentError> {
+        Self::parse_either(frame.into(), true)
     }
 
-    fn parse_either(mut frame: Bytes, selected: bool) -> Result<Self, SegmentError> {
-        let len = frame.len();
+    fn parse_either(mut frame: Chunks, selected: bool) -> Result<Self, SegmentError> {
+        let len = frame.remaining();
         if len < HEADER_LEN {
             return Err(SegmentError::Malformed { len, count: 0 });
         }
@@ -415,25 +420,26 @@ impl Segment {
             return Err(SegmentError::Count(left));
         }
         let malformed = SegmentError::Malformed { len, count: left };
-        let mut rest = &frame[..];
+        let mut rest = frame.peek();
         let mut end = first;
         for _ in 0..left {
             if selected {
-                let (passed_over, after) = rest.split_first_chunk().ok_or(malformed)?;
-                let passed_over = u64::from_le_bytes(*passed_over);
+                let passed_over = rest.try_get_u64_le().map_err(|_| malformed)?;
                 end = end
                     .checked_add(passed_over)
                     .ok_or(SegmentError::Count(left))?;
-                rest = after;
             }
             end = end.checked_add(1).ok_or(SegmentError::Count(left))?;
-            let (header, after) = rest.split_first_chunk().ok_or(malformed)?;
-            let message_len = u32::from_le_bytes(*header) as usize;
-            rest = after.get(message_len..).ok_or(malformed)?;
+            let message_len = rest.try_get_u32_le().map_err(|_| malformed)? as usize;
+            if message_len > rest.remaining() {
+                return Err(malformed);
+            }
+            rest.advance(message_len);
         }
-        if !rest.is_empty() {
+        if rest.has_remaining() {
             return Err(malformed);
         }
+        drop(rest);
         let mut segment = Self {
             first,
             next: first,
@@ -456,7 +462,7 @@ impl Segment {
             left: 0,
             at: WallTime::default(),
             selected: false,
-            messages: Bytes::new(),
+            messages: Chunks::default(),
         }
     }
 
@@ -487,7 +493,7 @@ impl Segment {
     /// The bytes left in it.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.messages.len()
+        self.messages.remaining()
     }
 
     /// Whether all of it has been taken.
@@ -508,15 +514,19 @@ impl Segment {
             return None;
         }
         let sequence = self.next;
-        // One look at the buffer and one step, since there are millions a second.
-        let (header, _) = self.messages.split_first_chunk()?;
-        let end = DATUM_HEADER_LEN + u32::from_le_bytes(*header) as usize;
-        let message = self.messages.slice(DATUM_HEADER_LEN..end);
-        self.messages.advance(end);
+        let len = self.messages.get_u32_le() as usize;
+        let message = self.messages.copy_to_bytes(len);
         self.next += 1;
         self.left -= 1;
         self.pass_over();
         Some((sequence, message))
+    }
+
+    /// Copies its messages together, so that it no longer holds on to the packets that they have arrived in.
+    pub(crate) fn gather(&mut self) {
+        let mut gathered = BytesMut::with_capacity(self.len());
+        gathered.put(&mut self.messages);
+        self.messages = gathered.freeze().into();
     }
 
     /// Goes to the next message. Beyond the last there is nothing to pass over.
@@ -608,6 +618,8 @@ mod tests {
                 prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..20),
                 1..5,
             ),
+            packet_len in 256..600usize,
+            is_gathered: bool,
         ) {
             let at = WallTime::from_micros(5);
             let mut out = BytesMut::new();
@@ -621,11 +633,16 @@ mod tests {
                 writer.seal(&mut out);
             }
             let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
-            buffer.push(out.freeze());
+            out.chunks(packet_len).for_each(|packet| buffer.push(Bytes::copy_from_slice(packet)));
             let mut position = Progress::new(first);
             let mut sequence = first;
             for messages in &segments {
-                let mut segment = Segment::parse(buffer.next_frame().unwrap().unwrap()).unwrap();
+                let frame = buffer.next_frame_in_chunks().unwrap().unwrap();
+                prop_assert!(has_messages(&frame));
+                let mut segment = Segment::parse(frame).unwrap();
+                if is_gathered {
+                    segment.gather();
+                }
                 prop_assert_eq!(segment.at(), at);
                 prop_assert_eq!(position.advance(segment.next_sequence(), segment.left()), Ok(0));
                 for message in messages {
@@ -694,7 +711,7 @@ mod tests {
             frame in prop::collection::vec(any::<u8>(), 0..80),
             selected: bool,
         ) {
-            if let Ok(mut segment) = Segment::parse_either(frame.into(), selected) {
+            if let Ok(mut segment) = Segment::parse_either(Bytes::from(frame).into(), selected) {
                 while segment.take().is_some() {}
                 prop_assert_eq!(segment.len(), 0);
             }
@@ -712,7 +729,7 @@ mod tests {
             let frame = out.freeze().split_off(FRAME_HEADER_LEN);
             prop_assert!(Segment::parse(frame.slice(..frame.len().saturating_sub(cut))).is_err());
             let longer = [&frame[..], &vec![0; cut]].concat();
-            prop_assert!(Segment::parse(longer.into()).is_err());
+            prop_assert!(Segment::parse(Bytes::from(longer)).is_err());
         }
     }
 

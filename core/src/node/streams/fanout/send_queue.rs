@@ -18,6 +18,9 @@ use crate::wire::FRAME_HEADER_LEN;
 /// Segments are cut from blocks of this many bytes, so that short ones do not take a block each.
 pub(super) const BLOCK_LEN: usize = 4 * SEGMENT_LEN;
 
+/// Full blocks that are kept to be used again: as many as the queue and the transport hold by default.
+const USED_MAX: usize = 10;
+
 pub(super) struct SendQueue {
     /// Whether its messages are chosen by criteria, so that others are passed over.
     selected: bool,
@@ -25,6 +28,9 @@ pub(super) struct SendQueue {
     segment_len: usize,
     /// Ends with the open segment.
     block: BytesMut,
+    /// The ends of the blocks before, the oldest first, while writers have work. An allocator would give their memory back to the
+    /// system, and to get it anew takes longer than to fill it.
+    used: VecDeque<BytesMut>,
     open: Option<SegmentWriter>,
     sealed: VecDeque<Sealed>,
     /// The number of the first of `sealed`. Segments are numbered as they are sealed.
@@ -82,6 +88,7 @@ impl SendQueue {
             selected,
             segment_len,
             block: BytesMut::new(),
+            used: VecDeque::new(),
             open: None,
             sealed: VecDeque::new(),
             first_sealed: 0,
@@ -201,16 +208,12 @@ impl SendQueue {
             // No writer asks for it, so that it could stay open for as long as it is not full.
             self.seal();
         }
-        let (block, kept) = (&mut self.block, &mut self.kept);
+        if self.open.is_none() {
+            self.make_room();
+        }
+        let block = &mut self.block;
         // Stays in its place while the message is encoded: should that panic, the messages before it are as they were.
         let open = self.open.get_or_insert_with(|| {
-            // Room for a segment and one more message, so that writing seldom moves what is written.
-            let needed = self.segment_len + self.longest;
-            if block.capacity() - block.len() < needed {
-                let free = kept.as_mut().and_then(|kept| kept.free_block(needed));
-                let new = || BytesMut::with_capacity(needed.max(BLOCK_LEN));
-                *block = free.unwrap_or_else(new);
-            }
             if self.selected {
                 SegmentWriter::begin_selected(block, self.covered, at())
             } else {
@@ -218,6 +221,39 @@ impl SendQueue {
             }
         });
         (open, block)
+    }
+
+    /// Makes room for a segment and one more message, so that writing seldom moves what is written.
+    fn make_room(&mut self) {
+        let needed = self.segment_len + self.longest;
+        if self.block.capacity() - self.block.len() >= needed {
+            return;
+        }
+        let free = match &mut self.kept {
+            Some(kept) => kept.free_block(needed),
+            None => self.exchange_block(needed),
+        };
+        self.block = free.unwrap_or_else(|| BytesMut::with_capacity(needed.max(BLOCK_LEN)));
+    }
+
+    /// Keeps the full block, and gives the oldest one if nothing of that is in use any more.
+    fn exchange_block(&mut self, needed: usize) -> Option<BytesMut> {
+        // Blocks for long messages are not kept.
+        if needed > BLOCK_LEN {
+            self.used.clear();
+            return None;
+        }
+        self.used.push_back(std::mem::take(&mut self.block));
+        if self.used.front_mut()?.try_reclaim(BLOCK_LEN) {
+            return self
+                .used
+                .pop_front()
+                .filter(|it| it.capacity() == BLOCK_LEN);
+        }
+        if self.used.len() > USED_MAX {
+            self.used.pop_front();
+        }
+        None
     }
 
     /// Drops the open segment if an encoding has cut off some of it, and panicked for that. Consumers find
@@ -310,6 +346,7 @@ impl SendQueue {
             self.takers -= 1;
         }
         if self.takers == 0 && self.kept.is_none() {
+            self.used.clear();
             match undelivered {
                 Some(_) => self.seal(),
                 None => self.abandon(),
@@ -390,6 +427,9 @@ impl SendQueue {
             if len >= limit {
                 break;
             }
+        }
+        if messages == 0 {
+            self.used.clear();
         }
         messages
     }

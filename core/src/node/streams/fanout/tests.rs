@@ -3,6 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use proptest::prelude::*;
 
+use super::send_queue::BLOCK_LEN;
 use super::*;
 use crate::datum::Raw;
 use crate::node::streams::wakes::counted;
@@ -72,6 +73,32 @@ fn messages_are_encoded_once_whatever_the_number_of_consumers() {
         assert_eq!(other[0].1.as_ptr(), first[0].1.as_ptr());
     }
     assert_eq!(encoded.load(Ordering::Relaxed), 100);
+}
+
+#[test]
+fn blocks_are_used_again_once_nobody_holds_anything_of_them() {
+    let fanout = online(1_000);
+    fanout.subscribe(id(0), None);
+    let cx = Context::from_waker(Waker::noop());
+    let send = |byte| {
+        push(&fanout, vec![byte; 10_000]).unwrap();
+        let mut frames = Vec::new();
+        assert!(
+            fanout
+                .poll_take(&cx, id(0), BATCH_LEN, &mut frames)
+                .is_ready()
+        );
+        frames.remove(0)
+    };
+    let held = send(1);
+    // An allocator might give the same memory again, if nothing else took it meanwhile.
+    let (mut places, mut others) = (std::collections::BTreeSet::new(), Vec::new());
+    for _ in 0..1_000 {
+        places.insert(send(2).as_ptr());
+        others.push(Vec::<u8>::with_capacity(BLOCK_LEN));
+    }
+    assert!(places.len() < 400, "{} places", places.len());
+    assert!(held.ends_with(&[1; 10_000]), "it was written over");
 }
 
 #[test]
