@@ -301,12 +301,15 @@ impl Names {
         } else {
             format!(" kept from {}", append.kept_from)
         };
+        let round = match append.round {
+            Append::NO_ROUND => String::new(),
+            round => format!(" round {round}"),
+        };
         format!(
-            "append t{} prev {}{entries} commit {}{kept_from} round {}",
+            "append t{} prev {}{entries} commit {}{kept_from}{round}",
             append.term,
             position(append.previous),
             append.commit,
-            append.round
         )
     }
 

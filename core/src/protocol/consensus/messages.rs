@@ -418,8 +418,13 @@ pub struct Append {
     pub commit: Index,
     /// The lowest index of which the leader still has the entry.
     pub kept_from: Index,
-    /// The leader's latest round: its echo shows that the follower still followed when the round began.
+    /// The leader's latest round: its echo shows that the follower still followed when the round began. Or [`NO_ROUND`](Self::NO_ROUND).
     pub round: u64,
+}
+
+impl Append {
+    /// The round of an append that only tells the commit index, and needs no answer where the logs agree. A leader's rounds begin with one.
+    pub const NO_ROUND: u64 = 0;
 }
 
 /// What a follower made of an [`Append`].

@@ -295,28 +295,25 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         self.go_on_catching_up(now);
         loop {
-            self.group.raft.advance_commit(&self.group.ctx, now);
-            self.apply(now);
-            self.note_standing(now);
-            self.hand_over_calls(now);
-            // With a single voter in memory, what was just appended is committed.
-            let before = self.group.raft.commit();
-            self.group.raft.advance_commit(&self.group.ctx, now);
-            if self.group.raft.commit() == before {
+            self.commit_and_apply(now);
+            self.hand_over_reads(now);
+            let last = self.group.raft.last();
+            self.group.go_on_stopping(now);
+            self.group.go_on_leaving(now);
+            self.group.raft.let_leavers_go(&mut self.group.ctx, now);
+            if self.group.is_stopped() {
+                self.end_all();
+                return;
+            }
+            // Where a change leaves one voter, no answer would come to have it committed.
+            if self.group.raft.last() == last {
                 break;
             }
-        }
-        self.hand_over_reads(now);
-        self.group.go_on_stopping(now);
-        self.group.go_on_leaving(now);
-        self.group.raft.let_leavers_go(&mut self.group.ctx, now);
-        if self.group.is_stopped() {
-            self.end_all();
-            return;
         }
         self.group.introduce(now);
         self.group.state_to_decider();
         self.certify(now);
+        self.group.raft.take_up_early_reads();
         let may_sleep = self.may_sleep(now);
         self.group
             .raft
@@ -327,6 +324,21 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
         if self.group.is_stopped() {
             self.end_all();
+        }
+    }
+
+    fn commit_and_apply(&mut self, now: Instant) {
+        loop {
+            self.group.raft.advance_commit(&self.group.ctx, now);
+            self.apply(now);
+            self.note_standing(now);
+            self.hand_over_calls(now);
+            // With a single voter in memory, what was just appended is committed.
+            let before = self.group.raft.commit();
+            self.group.raft.advance_commit(&self.group.ctx, now);
+            if self.group.raft.commit() == before {
+                break;
+            }
         }
     }
 

@@ -46,10 +46,22 @@ impl Raft {
             .push_back((leading.round + 1, commit, reader));
     }
 
+    /// Has a round begin for the reads that came before the leader knew what is committed, once it does.
+    pub(in crate::protocol) fn take_up_early_reads(&mut self) {
+        let has_early = self.leading().is_some_and(|it| !it.reads.early.is_empty());
+        let is_due = has_early && self.has_committed_in_term();
+        if is_due && let State::Leader(leading) = &mut self.state {
+            let (round, commit) = (leading.round + 1, self.commit);
+            leading.is_round_due = true;
+            let early = std::mem::take(&mut leading.reads.early);
+            let waiting = early.into_iter().map(|reader| (round, commit, reader));
+            leading.reads.waiting.extend(waiting);
+        }
+    }
+
     /// Answers what has become certain.
     pub(in crate::protocol) fn confirm_reads(&mut self, ctx: &mut Context) {
-        let is_ready = self.has_committed_in_term();
-        let (commit, me) = (self.commit, self.me);
+        let me = self.me;
         let configuration = self.configuration().clone();
         let unconfirmed = mutant!(self.config, ReadIndexWithoutConfirmation);
         // Another generation goes on where this one has ended.
@@ -62,13 +74,6 @@ impl Raft {
         // Nor is there anything to be read in one that the only one who knows of it may still forget.
         if leading.reads.is_empty() || !ctx.disk.is_durable(self.silent_until) {
             return;
-        }
-        if is_ready && !leading.reads.early.is_empty() {
-            let round = leading.round + 1;
-            leading.is_round_due = true;
-            let early = std::mem::take(&mut leading.reads.early);
-            let waiting = early.into_iter().map(|reader| (round, commit, reader));
-            leading.reads.waiting.extend(waiting);
         }
         let ours = leading.round;
         let mut confirmed = configuration.reached_by_majority(|voter| {

@@ -52,14 +52,21 @@ impl Raft {
         }
         let (from, run, generation) = (self.me.incarnation, self.run, self.generation);
         let (term, round) = (self.term, leading.round);
-        let append = |to: &Member, previous: Position, entries: Vec<Entry>| {
+        let append = |to: &Member, previous: Position, entries: Vec<Entry>, pace: Pace| {
+            // Its answer would say what the answers to the entries say.
+            let is_commit_alone =
+                entries.is_empty() && pace == Pace::Replicate && !(is_heartbeat || is_round);
             let append = Append {
                 term,
                 previous,
                 entries,
                 commit,
                 kept_from,
-                round,
+                round: if is_commit_alone {
+                    Append::NO_ROUND
+                } else {
+                    round
+                },
             };
             let envelope = Envelope {
                 from,
@@ -114,7 +121,8 @@ impl Raft {
                 }
                 is_told = true;
                 progress.told_commit = commit;
-                ctx.outputs.push_back(append(member, previous, entries));
+                ctx.outputs
+                    .push_back(append(member, previous, entries, progress.pace));
             }
             let is_news = progress.told_commit < commit;
             if !is_told && (is_heartbeat || is_round || is_news) {
@@ -126,7 +134,8 @@ impl Raft {
                 };
                 progress.told_commit = commit;
                 let previous = position_or_base(&self.log, before);
-                ctx.outputs.push_back(append(member, previous, Vec::new()));
+                ctx.outputs
+                    .push_back(append(member, previous, Vec::new(), progress.pace));
             }
         }
         if is_heartbeat {
@@ -236,6 +245,7 @@ impl Raft {
                 hint,
                 catching_up: is_gap,
             },
+            Some(AppendOutcome::Matched(_)) if round == Append::NO_ROUND => return false,
             Some(AppendOutcome::Matched(index)) => AppendOutcome::Matched(index),
             None => return false,
         };

@@ -24,6 +24,13 @@ const MISSED: u32 = 3;
 /// No follower waits longer, whatever its leader says.
 const PATIENCE_MAX: Duration = Duration::from_secs(600);
 
+/// The first multiple of `step` from `at` on. So the groups that a node leads wake together, and their heartbeats share packets.
+fn next_multiple(at: Instant, step: Duration) -> Instant {
+    let step = u64::try_from(step.as_nanos()).unwrap_or(u64::MAX);
+    let multiple = at.as_nanos().checked_next_multiple_of(step);
+    multiple.map_or(at, Instant::from_nanos)
+}
+
 impl Leading {
     /// A leader that sleeps hears nothing of its group, so a member counts as heard while its node is. One that has not answered the last heartbeat has a quarter of `timeout`
     /// left to answer the next: its group may hang though its node lives.
@@ -80,7 +87,7 @@ impl Raft {
         if !is_idle {
             return;
         }
-        leading.heartbeat_at = now + ctx.jittered(interval, interval / 8);
+        leading.heartbeat_at = next_multiple(now + interval, interval / 8);
         let members: Vec<Member> = leading.progress.keys().copied().collect();
         let message = Message::Sleep {
             term: self.term,
