@@ -94,6 +94,11 @@ impl Config {
         Ok(())
     }
 
+    /// So much before its time a ping may come, where it has company.
+    pub(super) fn earliest_ping(&self) -> Duration {
+        self.heartbeat_interval / 2
+    }
+
     /// The silence after which a peer is given up.
     pub(super) fn silence(&self) -> Duration {
         self.heartbeat_interval

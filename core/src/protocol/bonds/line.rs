@@ -18,8 +18,11 @@ pub(super) const FRAMES_UNDER_WAY_MAX: usize = 2;
 /// Pings whose answers are waited for.
 const PINGS_MAX: usize = 16;
 
-/// A ping is answered where none was for so long. That the node lives its own pings say; the answers measure the round trip.
-const ANSWERED_EVERY: Duration = Duration::from_secs(1);
+/// A ping is answered where none was for so long, to measure the round trip.
+const ANSWERED_EVERY: Duration = Duration::from_secs(5);
+
+/// It is also answered where nothing was sent for so long: a peer that pings more often than this node may wait less long for it.
+const QUIET_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Line {
@@ -31,6 +34,8 @@ pub(super) struct Line {
     gather_until: Instant,
     /// When the frames were given to the transport that it has not taken yet.
     under_way: VecDeque<Instant>,
+    /// When the last frame was given to it.
+    sent_at: Instant,
     heard_at: Instant,
     silence: Silence,
     next_ping_at: Instant,
@@ -51,6 +56,7 @@ impl Line {
             hurry: false,
             gather_until: Instant::FAR_FUTURE,
             under_way: VecDeque::new(),
+            sent_at: now,
             heard_at: now,
             silence: Silence::default(),
             next_ping_at: now + first,
@@ -129,6 +135,7 @@ impl Line {
                 self.pings.push_back((number, now));
             }
             self.under_way.push_back(now);
+            self.sent_at = now;
             let link = self.link;
             shared.outputs.push_back(Output::Send { link, frame });
         }
@@ -150,25 +157,13 @@ impl Line {
         self.silence.ended(now, now.since(before), config)
     }
 
-    /// The peer pings. Where `joins`, this node does so too, if it would soon: what it sends then also tells the peer's transport what has arrived.
-    pub(super) fn take_ping(
-        &mut self,
-        now: Instant,
-        number: u64,
-        joins: bool,
-        shared: &mut Shared,
-    ) -> Result<(), Closing> {
+    pub(super) fn take_ping(&mut self, now: Instant, number: u64) {
         let is_due = |at| now.since(at) >= ANSWERED_EVERY;
-        if self.answered_at.is_none_or(is_due) {
+        if self.answered_at.is_none_or(is_due) || now.since(self.sent_at) >= QUIET_MAX {
             self.answered_at = Some(now);
             self.outbox.pong(number);
             self.hurry = true;
         }
-        let soon = now + shared.config.heartbeat_interval / 2;
-        if joins && self.next_ping_at <= soon {
-            return self.beat(now, shared);
-        }
-        Ok(())
     }
 
     pub(super) fn take_pong(&mut self, now: Instant, number: u64) {
@@ -217,6 +212,20 @@ impl Line {
         Ok(self.silence.begins(now, self.heard_at))
     }
 
+    /// Pings now, where that is due by `due_by`. Gives how much before its time that is.
+    pub(super) fn ping_early(
+        &mut self,
+        now: Instant,
+        due_by: Instant,
+        shared: &mut Shared,
+    ) -> Option<Duration> {
+        // What is overdue may show a pause of this node, or the end of the link: that is for the timer to find out.
+        let is_early = now < self.next_ping_at && self.next_ping_at <= due_by;
+        let early = self.next_ping_at.since(now);
+        (is_early && self.beat(now, shared).is_ok()).then_some(early)
+    }
+
+    /// Pings, unless the link is to be given up: nothing is changed then.
     fn beat(&mut self, now: Instant, shared: &mut Shared) -> Result<(), Closing> {
         let silence = shared.config.silence();
         if now.since(self.heard_at) >= silence {

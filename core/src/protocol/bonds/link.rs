@@ -14,7 +14,7 @@ use crate::id::{GroupId, PeerId, Signature};
 use crate::protocol::crossing::Candidate;
 use crate::protocol::mutant;
 use crate::runtime::Side;
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 use crate::wire::CloseCode;
 
 /// Offers that lead to nothing, within the time after which a silent peer is given up. A peer that makes more breaks
@@ -294,10 +294,26 @@ impl Link {
             shared.stats.dropped += if can_wait {
                 self.line.say_by(now + shared.config.gather, group, said)
             } else {
+                // A busy link needs no frames for its pings.
+                self.ping_early(now, now + shared.config.earliest_ping(), shared);
                 self.line.say(group, said)
             };
         }
         is_bonded
+    }
+
+    /// Pings now, where that is due by `due_by`. Gives how much before its time that is.
+    pub(super) fn ping_early(
+        &mut self,
+        now: Instant,
+        due_by: Instant,
+        shared: &mut Shared,
+    ) -> Option<Duration> {
+        // A link that is of no use looks at itself when its own time comes.
+        if self.bonded == 0 {
+            return None;
+        }
+        self.line.ping_early(now, due_by, shared)
     }
 
     /// Takes in what the peer says.
@@ -309,11 +325,7 @@ impl Link {
         shared: &mut Shared,
     ) -> Result<(), Closing> {
         match item {
-            Item::Ping(number) => {
-                // A link that is of no use looks at itself when its own time comes.
-                let joins = self.bonded > 0;
-                return self.line.take_ping(now, number, joins, shared);
-            }
+            Item::Ping(number) => self.line.take_ping(now, number),
             Item::Pong(number) => self.line.take_pong(now, number),
             Item::Offer {
                 group,

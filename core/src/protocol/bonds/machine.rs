@@ -10,9 +10,10 @@ use rand_chacha::ChaCha8Rng;
 use super::config::Config;
 use super::io::{BondInfo, BondState, Input, LinkId, Loss, Output, Stats};
 use super::link::{Closing, Link};
-use super::messages::{PAYLOAD_LEN_MAX, decode};
+use super::messages::{Item, PAYLOAD_LEN_MAX, decode};
 use super::peer::{Dial, Keys, Membership, Peer, Shared};
 use super::proof::{ProofKey, WriteGuard};
+use super::together::Together;
 use crate::id::{GroupId, PeerId};
 use crate::protocol::Machine;
 use crate::protocol::crossing::{self, Candidate, Verdict};
@@ -35,6 +36,7 @@ pub struct Bonds {
     links: BTreeMap<LinkId, PeerId>,
     /// When something is due for whom.
     deadlines: BTreeSet<(Instant, PeerId)>,
+    together: Together,
     closed: bool,
     /// The peer that the last step was about.
     touched: Option<PeerId>,
@@ -63,6 +65,7 @@ impl Bonds {
             peers: BTreeMap::new(),
             links: BTreeMap::new(),
             deadlines: BTreeSet::new(),
+            together: Together::new(),
             closed: false,
             touched: None,
             checks: Cell::new(0),
@@ -236,6 +239,7 @@ impl Bonds {
             return;
         };
         let items = decode(frame);
+        let is_heartbeat = items.as_deref().is_ok_and(is_heartbeat);
         self.with_peer(now, peer, |peer, shared| {
             let Some(link) = &mut peer.link else {
                 return;
@@ -251,8 +255,33 @@ impl Bonds {
             };
             if let Err(closing) = result {
                 peer.close_link(closing, shared);
+            } else if is_heartbeat {
+                // This ping also tells the peer's transport what has arrived.
+                link.ping_early(now, now + shared.config.earliest_ping(), shared);
             }
         });
+        if is_heartbeat {
+            // The peers may have been pinged as well. The smaller id goes on and the greater answers, so that their pings do not cross.
+            let local = self.shared.local;
+            self.ping_together(now, |peer| local < peer);
+        }
+    }
+
+    /// Has the links with these peers ping now, where they would soon.
+    fn ping_together(&mut self, now: Instant, is_among: impl Fn(PeerId) -> bool) {
+        let Some(due_by) = self.together.due_by(now, &self.shared.config) else {
+            return;
+        };
+        let due = self.deadlines.iter().take_while(|(at, _)| *at <= due_by);
+        let due: Vec<PeerId> = due.map(|(_, id)| *id).filter(|id| is_among(*id)).collect();
+        for id in due {
+            let early = self.with_peer(now, id, |peer, shared| {
+                peer.link.as_mut()?.ping_early(now, due_by, shared)
+            });
+            if let Some(early) = early {
+                self.together.pinged(now, early, &self.shared.config);
+            }
+        }
     }
 
     /// Without a look at wishes and dials, which it does not change.
@@ -315,6 +344,11 @@ impl Bonds {
         self.touched = None;
         self.closed = true;
     }
+}
+
+/// Whether a frame has a ping, and nothing that a group would answer.
+fn is_heartbeat(items: &[Item]) -> bool {
+    matches!(items, [Item::Ping(_)] | [Item::Pong(_), Item::Ping(_)])
 }
 
 /// Takes note of when something is due for `peer`.
@@ -427,10 +461,18 @@ impl Machine for Bonds {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
+        let mut has_pinged = false;
         while let Some(&(at, peer)) = self.deadlines.first()
             && at <= now
         {
-            self.with_peer(now, peer, |peer, shared| peer.handle_timeout(now, shared));
+            self.with_peer(now, peer, |peer, shared| {
+                let link = peer.link.as_ref();
+                has_pinged |= link.is_some_and(|link| link.line().is_beat_due(now));
+                peer.handle_timeout(now, shared);
+            });
+        }
+        if has_pinged {
+            self.ping_together(now, |_| true);
         }
     }
 

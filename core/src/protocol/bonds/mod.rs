@@ -18,6 +18,7 @@ mod outbox;
 mod peer;
 mod proof;
 mod silence;
+mod together;
 
 pub use config::{Config, ConfigError};
 pub use io::{BondInfo, BondState, Event, Input, LinkId, Loss, Output, Refusal, Stats};

@@ -52,12 +52,85 @@ fn two_hundred_groups_share_their_links_and_their_heartbeats() {
     let before = world.frames;
     world.run(SECOND * 60);
     let per_link = (world.frames - before) / 10;
-    // Both ends ping four times a second, and answer once.
+    // Both ends ping four times a second.
     assert!(
         (440..650).contains(&per_link),
         "{per_link} frames in a minute"
     );
     assert_mesh(&world, &numbers);
+}
+
+#[test]
+fn a_node_that_pings_seldom_is_heard_by_one_that_pings_often() {
+    let mut world = World::new(1, 2);
+    for (node, interval) in [(0, SECOND / 4), (1, SECOND * 20)] {
+        world.config.heartbeat_interval = interval;
+        world.start(node);
+        world.join(node, 1, 1);
+    }
+    // The first finds out how long the other is silent.
+    world.run(SECOND * 10);
+    for _ in 0..600 {
+        world.run(SECOND / 10);
+        assert!(world.node(0).silent.is_empty());
+    }
+    assert_eq!(losses(&world, 0), []);
+    assert_mesh(&world, &[1]);
+}
+
+#[test]
+fn idle_nodes_fall_into_step() {
+    for seed in 0..10 {
+        let mut world = World::with_groups(seed, 5, &[1]);
+        world.latency = Duration::from_micros(100);
+        // Most take a few seconds. Two halves that are half an interval apart drift for longer.
+        world.run(SECOND * 60);
+        let has_sent = |_: &u32| {
+            let before = world.frames;
+            world.run(SECOND / 50);
+            world.frames > before
+        };
+        // There are 39 intervals, and ten links.
+        let times = (0..500).filter(has_sent).count();
+        assert!(times < 70, "seed {seed}: {times} times in 10 s");
+    }
+}
+
+#[test]
+fn pings_do_not_chase_each_other_around_a_circle_of_nodes() {
+    const NODES: u8 = 6;
+    for latency in [10, 20, 25, 30, 40] {
+        let mut world = World::with_groups(latency, NODES.into(), &[]);
+        world.latency = Duration::from_millis(latency);
+        for node in 0..NODES {
+            for number in [node, (node + 1) % NODES] {
+                world.join(node.into(), 10 + number, 10 + number);
+            }
+        }
+        world.run(SECOND * 5);
+        let before = world.frames;
+        world.run(SECOND * 60);
+        let per_link = (world.frames - before) / u64::from(NODES);
+        assert!(
+            (440..600).contains(&per_link),
+            "{latency} ms: {per_link} frames in a minute"
+        );
+    }
+}
+
+#[test]
+fn the_pings_of_a_busy_link_go_with_its_messages() {
+    let mut world = World::with_groups(1, 2, &[1]);
+    world.run(SECOND * 2);
+    let before = world.frames;
+    for _ in 0..600 {
+        assert!(world.send(0, 1, 1, false) && world.send(1, 1, 0, false));
+        world.run(SECOND / 10);
+    }
+    // But for some answers to them.
+    let others = world.frames - before - 2 * 600;
+    assert!(others < 30, "{others} frames without a message");
+    assert!((0..2).all(|node| world.node(node).silent.is_empty()));
 }
 
 #[test]

@@ -757,7 +757,8 @@ fn a_message_that_is_too_long_is_not_sent() {
             payload: vec![0; len].into(),
             can_wait: false,
         });
-        case.said().len()
+        let is_message = |item: &&Item| matches!(item, Item::Message { .. });
+        case.said().iter().filter(is_message).count()
     };
     assert_eq!(send(PAYLOAD_LEN_MAX + 1), 0);
     assert_eq!(send(PAYLOAD_LEN_MAX), 1);

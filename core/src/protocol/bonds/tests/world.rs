@@ -59,7 +59,8 @@ pub(super) struct World {
     pub(super) now: Instant,
     pub(super) ids: Vec<PeerId>,
     pub(super) nodes: Vec<Option<Node>>,
-    config: Config,
+    /// Of the nodes that are started from now on.
+    pub(super) config: Config,
     queue: BinaryHeap<Reverse<(Instant, u64, u64)>>,
     happenings: BTreeMap<u64, Happening>,
     next: u64,
