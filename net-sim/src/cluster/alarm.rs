@@ -47,4 +47,15 @@ impl Alarm {
         self.set_for = at;
         sleep.as_mut().poll(cx)
     }
+
+    /// Wakes who waits at `at`, where that is sooner than it is set for. Any host may call this.
+    pub(super) fn hasten(&mut self, at: SimTime) {
+        if let Some(sleep) = &mut self.sleep
+            && at < self.set_for
+        {
+            let deadline = sleep.deadline() - self.set_for.since(at);
+            sleep.as_mut().reset(deadline);
+            self.set_for = at;
+        }
+    }
 }

@@ -7,7 +7,6 @@ use bytes::{Bytes, BytesMut};
 use smalti_core::runtime::BindError;
 use smalti_core::time::Instant;
 
-use super::alarm::Alarm;
 use super::state::{Life, Run, RunState};
 use crate::time::SimTime;
 use crate::trace::{EventKind, TraceHasher};
@@ -16,7 +15,6 @@ pub(super) struct Socket {
     run: Run,
     life: Life,
     port: u16,
-    alarm: Alarm,
 }
 
 impl Socket {
@@ -42,7 +40,6 @@ impl Socket {
                 run: run.clone(),
                 life,
                 port,
-                alarm: Alarm::default(),
             }),
             None => Err(BindError::Address {
                 address: wanted[wanted.len() - 1],
@@ -118,22 +115,14 @@ impl Socket {
     }
 
     /// Completes when a packet has arrived, or the host's clock shows `deadline`.
-    pub(super) fn poll_readable_until(
-        &mut self,
-        cx: &mut Context<'_>,
-        deadline: Instant,
-    ) -> Poll<()> {
-        let (now, at) = {
-            let mut state = self.run.lock();
-            let port = (self.life.node, self.port);
-            let arrival = state.wire.next_arrival(port, cx.waker());
-            let deadline = match deadline {
-                Instant::FAR_FUTURE => SimTime::NEVER,
-                deadline => state.host(self.life.node).clock.when(deadline),
-            };
-            (state.sim_time(self.life), arrival.min(deadline))
+    pub(super) fn poll_readable_until(&self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+        let mut state = self.run.lock();
+        let deadline = match deadline {
+            Instant::FAR_FUTURE => SimTime::NEVER,
+            deadline => state.host(self.life.node).clock.when(deadline),
         };
-        self.alarm.poll_at(cx, now, at)
+        let (port, now) = ((self.life.node, self.port), state.sim_time(self.life));
+        state.wire.poll_arrival(cx, port, now, deadline)
     }
 }
 

@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
+use super::alarm::Alarm;
 use crate::NodeIndex;
 use crate::time::SimTime;
 
@@ -31,7 +32,9 @@ struct Port {
     is_open: bool,
     /// By their arrival, and then as they were sent.
     packets: VecDeque<(SimTime, (SocketAddr, Bytes))>,
-    /// The task that waits for the next packet.
+    /// Wakes the task that waits for the next packet. Senders set it, so that the task need not run for that.
+    alarm: Alarm,
+    /// That task, while the alarm is not set.
     reader: Option<Waker>,
 }
 
@@ -63,11 +66,11 @@ impl Wire {
 
     pub(super) fn close(&mut self, port: PortOf) {
         if let Some(closed) = self.ports.get_mut(&port) {
-            (closed.is_open, closed.reader) = (false, None);
+            (closed.is_open, closed.alarm, closed.reader) = (false, Alarm::default(), None);
         }
     }
 
-    /// Sends a packet that arrives at `at`. Gives the task that is to learn of it, which waits for a later one.
+    /// Sends a packet that arrives at `at`. Gives the task that is to learn of it, which waits without an alarm.
     pub(super) fn send(
         &mut self,
         now: SimTime,
@@ -84,7 +87,8 @@ impl Wire {
         }
         let place = port.arrived_by(at);
         port.packets.insert(place, (at, packet));
-        port.reader.take_if(|_| place == 0)
+        port.alarm.hasten(at);
+        port.reader.take()
     }
 
     /// The next packet that has arrived, and where from.
@@ -94,17 +98,19 @@ impl Wire {
         packets.pop_front().map(|(_, packet)| packet)
     }
 
-    /// When the next packet arrives of those that are on their way. Wakes `reader` where another one will arrive sooner.
-    pub(super) fn next_arrival(&mut self, port: PortOf, reader: &Waker) -> SimTime {
-        let Some(port) = self.ports.get_mut(&port) else {
-            return SimTime::NEVER;
-        };
-        match &mut port.reader {
-            Some(known) => known.clone_from(reader),
-            none => *none = Some(reader.clone()),
-        }
+    /// Completes when a packet has arrived, or at `deadline`. The host that has the port open calls this.
+    pub(super) fn poll_arrival(
+        &mut self,
+        cx: &mut Context<'_>,
+        port: PortOf,
+        now: SimTime,
+        deadline: SimTime,
+    ) -> Poll<()> {
+        let port = self.ports.entry(port).or_default();
         let next = port.packets.front();
-        next.map_or(SimTime::NEVER, |(at, _)| *at)
+        let at = next.map_or(deadline, |(at, _)| deadline.min(*at));
+        port.reader = (at == SimTime::NEVER).then(|| cx.waker().clone());
+        port.alarm.poll_at(cx, now, at)
     }
 }
 

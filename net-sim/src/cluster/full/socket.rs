@@ -60,7 +60,7 @@ impl QuicSocket {
 }
 
 /// Carries packets between the queues and the socket, until quinn lets go of it.
-async fn carry(mut socket: Socket, queues: Arc<Queues>) {
+async fn carry(socket: Socket, queues: Arc<Queues>) {
     loop {
         let mut arrived = Vec::new();
         while let Some(packet) = socket.receive() {

@@ -180,7 +180,7 @@ impl Shared {
 }
 
 /// Carries packets to the machine and from it, until the endpoint is closed or nobody holds it.
-async fn drive(shared: Arc<Shared>, mut socket: Socket) {
+async fn drive(shared: Arc<Shared>, socket: Socket) {
     let (mut transmits, mut events) = (Vec::new(), Vec::new());
     let mut deadline = Instant::FAR_FUTURE;
     poll_fn(|cx| {
