@@ -118,7 +118,7 @@ impl Buf for Chunks {
     }
 }
 
-/// What is left to be read of [`Chunks`].
+/// The bytes of [`Chunks`] that are left to be read.
 struct Peek<'a> {
     first: &'a [u8],
     later: vec_deque::Iter<'a, Bytes>,

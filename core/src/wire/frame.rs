@@ -86,7 +86,7 @@ pub fn append_header(len: usize, max: usize, out: &mut BytesMut) -> Result<(), F
 /// never with what a length field announces.
 #[derive(Debug)]
 pub struct FrameBuffer {
-    /// What has arrived and is not given out yet, in order.
+    /// The bytes that have arrived and are not given out yet, in order.
     chunks: Chunks,
     /// Small chunks that came after those, copied together.
     tail: BytesMut,

@@ -48,7 +48,7 @@ impl Alarm {
         sleep.as_mut().poll(cx)
     }
 
-    /// Wakes who waits at `at`, where that is sooner than it is set for. Any host may call this.
+    /// Wakes the waiting task at `at`, where that is sooner than it is set for. Any host may call this.
     pub(super) fn hasten(&mut self, at: SimTime) {
         if let Some(sleep) = &mut self.sleep
             && at < self.set_for

@@ -103,7 +103,7 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What waits for the application, in bytes, about.
+    /// The size of the segments that wait for the application, in bytes, about.
     pub(super) fn bytes(&self) -> usize {
         self.lock().bytes
     }

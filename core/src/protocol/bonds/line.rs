@@ -157,6 +157,7 @@ impl Line {
         self.silence.ended(now, now.since(before), config)
     }
 
+    /// The peer pings. This end answers, where that is due.
     pub(super) fn take_ping(&mut self, now: Instant, number: u64) {
         let is_due = |at| now.since(at) >= ANSWERED_EVERY;
         if self.answered_at.is_none_or(is_due) || now.since(self.sent_at) >= QUIET_MAX {
@@ -219,7 +220,7 @@ impl Line {
         due_by: Instant,
         shared: &mut Shared,
     ) -> Option<Duration> {
-        // What is overdue may show a pause of this node, or the end of the link: that is for the timer to find out.
+        // An overdue ping may show a pause of this node, or the end of the link: that is for the timer to find out.
         let is_early = now < self.next_ping_at && self.next_ping_at <= due_by;
         let early = self.next_ping_at.since(now);
         (is_early && self.beat(now, shared).is_ok()).then_some(early)
