@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
 
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
-use super::common::{CALLS, Echo, percentiles};
+use super::common::Echo;
 
 /// A file that is removed at the end.
 pub(crate) struct ScratchFile {
@@ -41,40 +41,53 @@ impl Drop for ScratchFile {
     }
 }
 
-/// The least that a durable commit of `nodes` takes with the runtime, the transport and the disk at hand: one sends a frame of
-/// 64 bytes to the others over bare quinn and syncs a file meanwhile; each of them answers once it has synced its own; it
-/// is over when a majority has. Median and 99th percentile, in us.
-pub(crate) async fn quorum(nodes: usize) -> (f64, f64) {
-    let (answer, mut answers) = mpsc::unbounded_channel();
-    let others: Vec<_> = (1..nodes)
-        .map(|number| {
+/// The least that a durable commit takes with the runtime, the transport and the disk at hand: one node sends a frame of 64 bytes
+/// to the others over bare quinn and syncs a file meanwhile; each of them answers once it has synced its own; it is over when a
+/// majority has.
+pub(crate) struct Quorum {
+    own: Arc<ScratchFile>,
+    others: Vec<(mpsc::UnboundedSender<usize>, JoinHandle<()>)>,
+    answers: mpsc::UnboundedReceiver<usize>,
+    commits: usize,
+}
+
+impl Quorum {
+    pub(crate) fn start(nodes: usize) -> Self {
+        let (answer, answers) = mpsc::unbounded_channel();
+        let others = (1..nodes).map(|number| {
             let (call, calls) = mpsc::unbounded_channel();
-            let other = tokio::spawn(other(number, calls, answer.clone()));
-            (call, other)
-        })
-        .collect();
-    let own = Arc::new(ScratchFile::new(0));
-    let mut times = Vec::with_capacity(CALLS);
-    for number in 0..CALLS {
-        let start = Instant::now();
-        for (call, _) in &others {
-            call.send(number).expect("it takes calls until the end");
+            (call, tokio::spawn(other(number, calls, answer.clone())))
+        });
+        Self {
+            own: Arc::new(ScratchFile::new(0)),
+            others: others.collect(),
+            answers,
+            commits: 0,
         }
+    }
+
+    pub(crate) async fn commit(&mut self) {
+        self.commits += 1;
+        for (call, _) in &self.others {
+            call.send(self.commits).expect("it takes calls");
+        }
+        let own = sync(self.own.clone());
         let majority = async {
-            let mut left = nodes / 2;
+            let mut left = self.others.len().div_ceil(2);
             while left > 0 {
-                let answered = answers.recv().await.expect("they answer until the end");
-                left -= usize::from(answered == number);
+                let answered = self.answers.recv().await.expect("they answer");
+                left -= usize::from(answered == self.commits);
             }
         };
-        tokio::join!(sync(own.clone()), majority);
-        times.push(start.elapsed());
+        tokio::join!(own, majority);
     }
-    for (call, other) in others {
-        drop(call);
-        other.await.expect("no panic");
+
+    pub(crate) async fn end(self) {
+        for (call, other) in self.others {
+            drop(call);
+            other.await.expect("no panic");
+        }
     }
-    percentiles(times)
 }
 
 /// Passes calls on to one of the others, and says which it has answered.

@@ -26,7 +26,7 @@ use smalti::groups::{
 use smalti::{Network, Strong, UniqueId, discovery, unique_id};
 use tokio::runtime::Runtime;
 
-use self::bare::ScratchFile;
+use self::bare::{Quorum, ScratchFile};
 use self::common::{CALLS, loopback, mode_and_rounds, percentiles, raw_round_trip, runtime};
 use self::counted::{Cost, Counted, Syncs};
 use self::process::resident;
@@ -253,6 +253,33 @@ async fn times<F: Future<Output = ()>>(mut call: impl FnMut() -> F) -> (f64, f64
     percentiles(times)
 }
 
+/// Durable commits beside the least that they can take. The two take turns, so that both meet the disk and the machine in the same state.
+async fn above_the_floor(leader: &Group<Counter>) {
+    const TURNS: usize = 40;
+    let mut quorum = Quorum::start(NODES);
+    let (mut floor, mut ours) = (Vec::new(), Vec::new());
+    for _ in 0..TURNS {
+        for _ in 0..CALLS / TURNS {
+            let start = Instant::now();
+            quorum.commit().await;
+            floor.push(start.elapsed());
+        }
+        for _ in 0..CALLS / TURNS {
+            let start = Instant::now();
+            leader.execute(Add(1)).await.expect("a majority is up");
+            ours.push(start.elapsed());
+        }
+    }
+    quorum.end().await;
+    let (floor, ours) = (percentiles(floor), percentiles(ours));
+    for (name, (p50, p99)) in [
+        ("a majority of bare quinn and files", floor),
+        ("execute, in turns with that", ours),
+    ] {
+        println!("  {name:<34} p50 {p50:>7.1} us  p99 {p99:>7.1} us");
+    }
+}
+
 async fn latency(cluster: &Cluster) {
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let raw = raw_round_trip().await;
@@ -265,11 +292,7 @@ async fn latency(cluster: &Cluster) {
             "  {:<34} p50 {each:>7.1} us",
             "as many at once as there are nodes"
         );
-        let (p50, p99) = bare::quorum(NODES).await;
-        println!(
-            "  {:<34} p50 {p50:>7.1} us  p99 {p99:>7.1} us",
-            "a majority of bare quinn and files"
-        );
+        above_the_floor(leader).await;
     }
     let report = |name: &str, since, (p50, p99): (f64, f64)| {
         let ratio = (p50 - 1.5 * fsync.unwrap_or_default()) / raw.0;
