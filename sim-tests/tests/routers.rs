@@ -1,14 +1,14 @@
 //! Nodes behind simulated routers that translate addresses: they reach each other through a relay, and straight where the routers allow it. Each test runs over the transport of
 //! the simulator, and with fewer seeds over production's QUIC.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::collections::Set;
 use smalti_core::network::{RelayMode, WayTo};
-use smalti_core::{Network, NetworkBuilder, StoreId, unique_id};
+use smalti_core::{Network, NetworkBuilder, PeerId, StoreId, unique_id};
 use smalti_sim::rng::{Streams, between};
 use smalti_sim::{AppResult, Control, Nat, Simulation, check};
 
@@ -174,6 +174,39 @@ fn a_host_is_dialled_where_relays_see_it() {
         async move { control.wait_until(|| *is_reached.borrow()).await }
     });
     simulation.run().unwrap();
+}
+
+/// Asks the one host that is no relay about itself, once, as soon as it is in the catalog.
+async fn ask_at_once(network: Network, relay: PeerId, answers: Rc<Cell<usize>>) -> AppResult {
+    let mut catalog = network.discovery().catalog_watch();
+    let catalog = catalog.wait_for(|it| it.peers_count() == 2).await?;
+    let mut peers = catalog.peers().map(|peer| *peer.id());
+    let other = peers.find(|id| *id != relay).ok_or("there is no other")?;
+    network.inspect(other).await?;
+    answers.set(answers.get() + 1);
+    std::future::pending().await
+}
+
+#[test]
+fn hosts_that_start_together_reach_each_other_at_the_first_try() {
+    let simulation = |seed| {
+        let answers = Rc::new(Cell::new(0));
+        let mut simulation = beating(seed, &[], &Heard::default());
+        let relay = simulation.peer_id("relay");
+        for name in ["a", "b"] {
+            let answers = answers.clone();
+            let ask = move |network| ask_at_once(network, relay, answers.clone());
+            simulation = simulation.service(name, ask).behind(name, Nat::Symmetric);
+        }
+        simulation.script(move |control| {
+            let answers = answers.clone();
+            answers.set(0);
+            async move { control.wait_until(|| answers.get() == 2).await }
+        })
+    };
+    // Only some seeds have the relays of a host announced after it is first dialled through them.
+    check(40, simulation);
+    check(1, |seed| simulation(seed).over_quic());
 }
 
 /// What the hosts of a run tell each other past the network.

@@ -13,7 +13,7 @@ use crate::node::relays::Relaying;
 use crate::runtime::{Alpn, Connection, is_made_up};
 use crate::time::Duration;
 
-/// How long a peer is dialled before a relay is asked too.
+/// How long a peer is dialled before a relay is asked too. Where none leads to it, they are asked again each time that the time has doubled.
 const RELAY_AFTER: Duration = Duration::from_millis(500);
 
 /// Asks for an address by which `peer` can be reached through a relay.
@@ -62,29 +62,31 @@ impl Connections {
         }
         let mut straight = pin!(self.connect(Some(peer), addresses, &hosts, protocol));
         let runtime = self.tasks().runtime();
-        let patience = runtime.sleep_until(runtime.now() + RELAY_AFTER, "dial");
-        let failure = crate::select! {
-            connected = straight.as_mut() => match connected {
-                Ok(connection) => return Ok(connection),
-                Err(error) => Some(error),
-            },
-            () = patience => None,
-        };
-        let mut relayed = pin!(self.connect_by_relay(peer, protocol));
-        if let Some(error) = failure {
-            return relayed.await.ok_or(error);
+        let mut patience = RELAY_AFTER;
+        let mut has_asked = false;
+        // A peer that has just started may name its relays only later, so they are asked for again while it is dialled.
+        loop {
+            crate::select! {
+                connected = straight.as_mut() => return match connected {
+                    Err(error) if !has_asked => self.connect_by_relay(peer, protocol).await.ok_or(error),
+                    connected => connected,
+                },
+                () = runtime.sleep_until(runtime.now() + patience, "dial") => {}
+            }
+            let mut relayed = pin!(self.connect_by_relay(peer, protocol));
+            crate::select! {
+                connected = straight.as_mut() => return match connected {
+                    Ok(connection) => Ok(connection),
+                    Err(error) => relayed.await.ok_or(error),
+                },
+                connected = relayed.as_mut() => if let Some(connection) = connected {
+                    return Ok(connection);
+                },
+            }
+            if std::mem::replace(&mut has_asked, true) {
+                patience *= 2;
+            }
         }
-        let failure = crate::select! {
-            connected = straight.as_mut() => match connected {
-                Ok(connection) => return Ok(connection),
-                Err(error) => error,
-            },
-            connected = relayed.as_mut() => match connected {
-                Some(connection) => return Ok(connection),
-                None => return straight.await,
-            },
-        };
-        relayed.await.ok_or(failure)
     }
 
     /// `None` where no relay of the peer answers, or the peer does not answer there.
