@@ -236,7 +236,7 @@ pub(super) fn recovered(
         successors.0.insert(recovered.generation, parentage);
         if recovered.is_proved {
             coverage.reach(rare::RECOVERED);
-            if is_over(node, parent, watches, disks) {
+            if is_over(node, parent, watches, disks, ledger) {
                 ledger.is_over(parent);
             } else {
                 coverage.reach(rare::RECOVERED_UNKNOWING);
@@ -277,7 +277,13 @@ pub(super) fn recovered(
 
 /// Whether nobody can lead a generation any more that `creator` goes on from, by proof. Voters that joined while all
 /// that took part were cut off are unknown to them, and no proof can exclude those: `false` then.
-fn is_over(creator: NodeIndex, of: Generation, watches: &[Watch], disks: &[Disk]) -> bool {
+fn is_over(
+    creator: NodeIndex,
+    of: Generation,
+    watches: &[Watch],
+    disks: &[Disk],
+    ledger: &Ledger,
+) -> bool {
     let members = || {
         // A member that has left answers that it is over.
         let members = watches
@@ -297,14 +303,16 @@ fn is_over(creator: NodeIndex, of: Generation, watches: &[Watch], disks: &[Disk]
             "{creator} has proved that {of} is over, and its voter {voter} is only down"
         );
     }
+    // The others neither elect a member whose store was rolled back nor count its vote. Where they do all the same, the ledger
+    // finds what the leader acknowledges.
+    let counts = |me: &Member, configuration: &Configuration| {
+        configuration.voters.contains(me) && !ledger.has_forgotten(me)
+    };
     // Only who votes by its own log stands.
     let could_win = |candidate: &Watch, configuration: &Configuration| {
-        let votes = members().filter(|(me, watch)| {
-            configuration.voters.contains(me) && watch.last <= candidate.last
-        });
-        let stands = candidate
-            .me
-            .is_some_and(|me| configuration.voters.contains(&me));
+        let votes = members()
+            .filter(|(me, watch)| counts(me, configuration) && watch.last <= candidate.last);
+        let stands = candidate.me.is_some_and(|me| counts(&me, configuration));
         stands && votes.count() >= configuration.majority()
     };
     let leads = |me: &Member, watch: &Watch| {
