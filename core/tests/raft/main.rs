@@ -79,6 +79,7 @@ scripts! {
         an_old_log_is_refused
         followers_behind_a_dead_leader_elect_one_of_them
         leadership_transfer
+        of_two_that_ask_at_once_one_gives_way
         split_vote
         votes_outlive_a_restart
     }

@@ -153,6 +153,11 @@ impl Raft {
             self.persist_hard_state(ctx);
             self.await_leader(ctx, now);
         }
+        // Two members that ask at the same time would both stand, and split the votes. Both compare alike, and one gives way.
+        let gives_way = (request.last, candidate) > (self.last(), self.me);
+        if is_granted && pre && gives_way && matches!(self.state, State::PreCandidate(_)) {
+            self.state = State::Follower;
+        }
         let reply = Message::Vote(Vote {
             term: request.term,
             seen: self.term,
