@@ -255,7 +255,8 @@ async fn times<F: Future<Output = ()>>(mut call: impl FnMut() -> F) -> (f64, f64
 
 /// Durable commits beside the least that they can take. The two take turns, so that both meet the disk and the machine in the same state.
 async fn above_the_floor(leader: &Group<Counter>) {
-    const TURNS: usize = 40;
+    // Few and long: the first calls of a turn are slower.
+    const TURNS: usize = 8;
     let mut quorum = Quorum::start(NODES);
     let (mut floor, mut ours) = (Vec::new(), Vec::new());
     for _ in 0..TURNS {
