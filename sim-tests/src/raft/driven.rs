@@ -61,6 +61,11 @@ pub(super) enum Said {
         term: Term,
         pre: bool,
     },
+    /// An append, with the index of its last entry, or of the one that it follows where it has none.
+    Append {
+        term: Term,
+        end: Index,
+    },
     Followed {
         term: Term,
         round: u64,
@@ -153,6 +158,10 @@ fn letter(peer: PeerId, envelope: &Envelope) -> Letter {
         }) => Said::Vote {
             term: *term,
             pre: *pre,
+        },
+        Message::Append(append) => Said::Append {
+            term: append.term,
+            end: Index(append.previous.index.0 + append.entries.len() as u64),
         },
         Message::AppendReply(reply) => Said::Followed {
             term: reply.term,

@@ -1,7 +1,7 @@
 //! What a member has heard: whatever it claims must follow from it.
 //!
 //! A member that leads has been sent the votes of a majority, for that term and in this life; what a leader
-//! commits was acknowledged to it by a majority; a read is answered once a majority has answered something
+//! commits was acknowledged to it by a majority; a follower acknowledges no more than its leader has sent it; a read is answered once a majority has answered something
 //! that was sent after the read came; and what was meant for another life, or said by one that is not the
 //! present one, or in another generation, changes nothing. What goes wrong otherwise takes much luck; that
 //! the evidence is missing can be seen at once.
@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_core::id::{Incarnation, PeerId};
 use smalti_core::protocol::consensus::{
-    Configuration, Generation, Index, Member, Message, Payload, ReadId, Role, Run, Status, Term,
+    AppendOutcome, Configuration, Generation, Index, Member, Message, Payload, ReadId, Role, Run,
+    Status, Term,
 };
 use smalti_sim::NodeIndex;
 
@@ -29,6 +30,10 @@ pub(super) struct Evidence {
     runs: [Option<Run>; NODES_MAX],
     /// The members that have granted a vote for a term, or (`true`) have said that they would.
     votes: BTreeSet<(Term, bool, Member)>,
+    /// How far the appends of each term went.
+    appended: BTreeMap<Term, Index>,
+    /// What it has acknowledged in this step.
+    acknowledged: Vec<(Term, Index)>,
     /// Of a leader: how far each member has acknowledged, and the latest round that it has answered.
     followed: BTreeMap<Member, (Index, u64)>,
     /// In which life and term it last sent appends, the latest round of them, and the one before the present
@@ -57,8 +62,13 @@ impl Evidence {
                 self.round = self.round.max(append.round);
             }
             Message::ReadIndexReply { id, .. } => self.told.push((to, *id)),
+            Message::AppendReply(reply) => {
+                self.answers += 1;
+                if let AppendOutcome::Matched(index) = reply.outcome {
+                    self.acknowledged.push((reply.term, index));
+                }
+            }
             Message::Vote(_)
-            | Message::AppendReply(_)
             | Message::NotLeader { .. }
             | Message::Fetched { .. }
             | Message::Gone { .. }
@@ -84,6 +94,10 @@ impl Evidence {
                 self.doubted[place(peer)] = false;
             }
             Heard::Message(letter) => {
+                if let Said::Append { term, end } = letter.said {
+                    let appended = self.appended.entry(term).or_default();
+                    *appended = end.max(*appended);
+                }
                 if matches!(letter.said, Said::Hello) {
                     let place = place(&letter.from.peer);
                     let before = self.known[place].replace(letter.from.incarnation);
@@ -204,10 +218,12 @@ impl Watched<'_> {
             evidence.hears(heard, &seen, &status);
         }
         self.is_elected(machine, watch, &evidence);
+        self.was_sent(&evidence);
         if status.role == Role::Leader {
             self.is_followed(&status, watch, &seen, &evidence);
         }
         evidence.told.clear();
+        evidence.acknowledged.clear();
         evidence.answers = 0;
         evidence.round_before = evidence.round;
         self.watches[self.node.0 as usize].evidence = evidence;
@@ -288,6 +304,18 @@ impl Watched<'_> {
             status.term,
             evidence.votes
         );
+    }
+
+    /// What a follower acknowledges was sent by the leader: of the rest of its log it cannot know whether the leader has the same.
+    fn was_sent(&self, evidence: &Evidence) {
+        for (term, index) in &evidence.acknowledged {
+            let appended = evidence.appended.get(term);
+            assert!(
+                appended >= Some(index),
+                "{} acknowledges {index} in term {term}, whose appends went up to {appended:?}",
+                self.node
+            );
+        }
     }
 
     /// What a leader commits was acknowledged, and what it reads was confirmed.
