@@ -76,8 +76,9 @@ impl Connections {
             let mut relayed = pin!(self.connect_by_relay(peer, protocol));
             crate::select! {
                 connected = straight.as_mut() => return match connected {
-                    Ok(connection) => Ok(connection),
-                    Err(error) => relayed.await.ok_or(error),
+                    // Later tries do not make the dial last longer.
+                    Err(error) if !has_asked => relayed.await.ok_or(error),
+                    connected => connected,
                 },
                 connected = relayed.as_mut() => if let Some(connection) = connected {
                     return Ok(connection);
