@@ -69,6 +69,7 @@ scripts! {
         a_learner_that_is_in_the_way_stands
         a_learner_that_misses_a_sleeping_leader_wakes_it
         a_live_leader_is_kept
+        a_member_gives_way_only_once
         a_promoted_learner_votes_before_it_knows_of_it
         a_transfer_is_given_up_after_an_election_timeout
         a_vote_is_durable_before_it_is_sent

@@ -7,7 +7,9 @@ use super::leading::Leading;
 use super::progress::Progress;
 use super::state::{Ballot, Raft, State};
 use crate::id::PeerId;
-use crate::protocol::consensus::{Member, Message, Payload, Term, Vote, VoteRequest, WriteId};
+use crate::protocol::consensus::{
+    LeadershipPreference, Member, Message, Payload, Position, Term, Vote, VoteRequest, WriteId,
+};
 use crate::protocol::mutant;
 use crate::time::{Duration, Instant};
 
@@ -153,10 +155,8 @@ impl Raft {
             self.persist_hard_state(ctx);
             self.await_leader(ctx, now);
         }
-        // Two members that ask at the same time would both stand, and split the votes. Both compare alike, and one gives way.
-        let gives_way = (request.last, candidate) > (self.last(), self.me);
-        if is_granted && pre && gives_way && matches!(self.state, State::PreCandidate(_)) {
-            self.state = State::Follower;
+        if is_granted && pre {
+            self.give_way(ctx, candidate, request.last);
         }
         let reply = Message::Vote(Vote {
             term: request.term,
@@ -169,6 +169,21 @@ impl Raft {
         } else {
             // A vote that a restart forgets could be given twice in a term, and elect two leaders.
             self.send_durably(ctx, candidate.peer, reply);
+        }
+    }
+
+    /// Two members that ask at the same time would both stand, and split the votes. Both rank each other alike, and the lower one
+    /// stops asking. It does so only once until there is a leader: its rival may be one that cannot reach a majority.
+    fn give_way(&mut self, ctx: &Context, rival: Member, last: Position) {
+        if self.has_given_way || !matches!(self.state, State::PreCandidate(_)) {
+            return;
+        }
+        let is_willing = |preference| preference == LeadershipPreference::Normal;
+        let peer = ctx.peers.get(&rival.peer);
+        let is_rival_willing = peer.is_some_and(|peer| is_willing(peer.preference));
+        if (last, is_rival_willing, rival) > (self.last(), is_willing(self.preference), self.me) {
+            self.has_given_way = true;
+            self.state = State::Follower;
         }
     }
 

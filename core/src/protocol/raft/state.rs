@@ -86,6 +86,8 @@ pub(in crate::protocol) struct Raft {
     pub(super) silent_until: WriteId,
     /// Another member stands for election, needs the vote of this one, and has a log that ends earlier.
     pub(super) is_needed: bool,
+    /// It has left an election to a rival since there was a leader.
+    pub(super) has_given_way: bool,
     /// The generation has ended: nothing is read or changed in it any more.
     pub(super) has_ended: bool,
     /// A leader was heard, or there was none any more, since that was last asked.
@@ -191,6 +193,7 @@ impl Raft {
             rolled_back: BTreeMap::new(),
             silent_until: WriteId(0),
             is_needed: false,
+            has_given_way: false,
             has_ended: false,
             had_leader: false,
             read_indexes: Vec::new(),
@@ -463,6 +466,7 @@ impl Raft {
     pub(super) const fn note_leader(&mut self) {
         self.had_leader = true;
         self.is_needed = false;
+        self.has_given_way = false;
     }
 
     pub(super) fn set_leader(&mut self, ctx: &mut Context, leader: Option<Member>) {
