@@ -403,7 +403,11 @@ impl<C: Kind> Handle<C> {
                     record.views.note(discarded.version, &given_up.plain())?;
                     self.given_up.send_modify(|times| *times += 1);
                 }
-                GroupEvent::Recovered(_) => self.world.reach(RECOVERED),
+                GroupEvent::Recovered(recovery) => {
+                    self.world.reach(RECOVERED);
+                    let slots = &mut self.record.borrow_mut().slots;
+                    slots.recovered(recovery.generation, recovery.parent.generation);
+                }
                 GroupEvent::Restored(_) => self.world.reach(SNAPSHOT),
                 GroupEvent::Stopped(why) => return Err(why.to_string()),
                 _ => {}

@@ -1,7 +1,7 @@
 //! Places that hold a value or none: keys of a map, items of a set, a cell, a decision. What clients saw of each must be
 //! linearizable.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_core::groups::Generation;
 use smalti_sim::history::{ClientId, History};
@@ -121,7 +121,11 @@ impl Model for Sequential {
 
 /// All that was done with the places of one collection.
 #[derive(Default)]
-pub(super) struct Slots(Vec<Operation>);
+pub(super) struct Slots {
+    operations: Vec<Operation>,
+    /// The generation that each recovered one goes on from.
+    parents: BTreeMap<Generation, Generation>,
+}
 
 struct Operation {
     client: ClientId,
@@ -147,13 +151,13 @@ enum End {
 impl Slots {
     /// Notes that an operation begins, and gives its place on record.
     pub(super) fn called(&mut self, client: ClientId, access: (Slot, Act), now: SimTime) -> usize {
-        self.0.push(Operation {
+        self.operations.push(Operation {
             client,
             access,
             called: now,
             end: End::Unknown,
         });
-        self.0.len() - 1
+        self.operations.len() - 1
     }
 
     pub(super) fn returned(
@@ -163,7 +167,7 @@ impl Slots {
         generation: Generation,
         at: SimTime,
     ) {
-        self.0[place].end = End::Returned {
+        self.operations[place].end = End::Returned {
             seen,
             at,
             generation,
@@ -171,24 +175,46 @@ impl Slots {
     }
 
     pub(super) fn failed(&mut self, place: usize) {
-        self.0[place].end = End::Failed;
+        self.operations[place].end = End::Failed;
     }
 
-    /// What clients saw of each generation is linearizable. What nobody knows the fate of may belong to any.
+    /// Notes that `generation` goes on from what was left of `parent`.
+    pub(super) fn recovered(&mut self, generation: Generation, parent: Generation) {
+        self.parents.insert(generation, parent);
+    }
+
+    /// Whether `generation` goes on from `ancestor`, over others in between or not.
+    fn descends(&self, generation: Generation, ancestor: Generation) -> bool {
+        let parent = |of: &&Generation| self.parents.get(of);
+        std::iter::successors(self.parents.get(&generation), parent).any(|it| *it == ancestor)
+    }
+
+    /// What clients saw of each generation is linearizable. What nobody knows the fate of may belong to any. A generation that was
+    /// recovered may have what was written in those that it goes on from, or have lost it.
     ///
     /// # Errors
     /// What cannot be.
     pub(super) fn are_linearizable(&self) -> Result<(), String> {
         for generation in self.generations() {
             let mut history = History::new();
-            for operation in &self.0 {
-                let returned = match operation.end {
+            for operation in &self.operations {
+                let (slot, act) = operation.access;
+                let (act, returned) = match operation.end {
                     End::Failed => continue,
-                    End::Returned { generation: of, .. } if of != generation => continue,
-                    End::Returned { seen, at, .. } => Some((seen, at)),
-                    End::Unknown => None,
+                    End::Returned {
+                        generation: of,
+                        seen,
+                        ..
+                    } if of != generation => match act.puts() {
+                        Some(value) if seen.done && self.descends(generation, of) => {
+                            (Act::Put(value), None)
+                        }
+                        _ => continue,
+                    },
+                    End::Returned { seen, at, .. } => (act, Some((seen, at))),
+                    End::Unknown => (act, None),
                 };
-                let id = history.call(operation.client, operation.access, operation.called);
+                let id = history.call(operation.client, (slot, act), operation.called);
                 if let Some((seen, at)) = returned {
                     history.returned(id, seen, at);
                 }
@@ -209,7 +235,7 @@ impl Slots {
         for generation in self.generations() {
             let mut decided: Option<u64> = None;
             let mut winners = 0;
-            for operation in &self.0 {
+            for operation in &self.operations {
                 let End::Returned {
                     seen,
                     generation: of,
@@ -241,7 +267,7 @@ impl Slots {
     }
 
     fn generations(&self) -> BTreeSet<Generation> {
-        let generations = self.0.iter().filter_map(|it| match it.end {
+        let generations = self.operations.iter().filter_map(|it| match it.end {
             End::Returned { generation, .. } => Some(generation),
             End::Unknown | End::Failed => None,
         });
@@ -292,6 +318,22 @@ mod tests {
             (Act::Read, none),
         ]);
         good.are_linearizable().unwrap();
+    }
+
+    #[test]
+    fn only_a_generation_that_was_recovered_begins_with_what_another_has_written() {
+        let mut slots = slots(&[(Act::Write(Some(1)), Some(Seen::held(None)))]);
+        let place = slots.called(ClientId(1), (0, Act::Read), SimTime::from_nanos(10));
+        slots.returned(
+            place,
+            Seen::held(Some(1)),
+            generation(3),
+            SimTime::from_nanos(15),
+        );
+        slots.recovered(generation(3), generation(2));
+        slots.are_linearizable().unwrap_err();
+        slots.recovered(generation(2), generation(1));
+        slots.are_linearizable().unwrap();
     }
 
     #[test]
