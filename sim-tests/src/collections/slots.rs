@@ -189,8 +189,8 @@ impl Slots {
         std::iter::successors(self.parents.get(&generation), parent).any(|it| *it == ancestor)
     }
 
-    /// What clients saw of each generation is linearizable. What nobody knows the fate of may belong to any. A generation that was
-    /// recovered may have what was written in those that it goes on from, or have lost it.
+    /// The history of each generation is linearizable. An operation whose outcome is unknown may belong to any. A generation that was
+    /// recovered may have the writes of those that it goes on from, or have lost them.
     ///
     /// # Errors
     /// What cannot be.

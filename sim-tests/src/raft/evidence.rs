@@ -32,7 +32,7 @@ pub(super) struct Evidence {
     votes: BTreeSet<(Term, bool, Member)>,
     /// How far the appends of each term went.
     appended: BTreeMap<Term, Index>,
-    /// What it has acknowledged in this step.
+    /// The acknowledgements that it has sent in this step.
     acknowledged: Vec<(Term, Index)>,
     /// Of a leader: how far each member has acknowledged, and the latest round that it has answered.
     followed: BTreeMap<Member, (Index, u64)>,
@@ -306,7 +306,7 @@ impl Watched<'_> {
         );
     }
 
-    /// What a follower acknowledges was sent by the leader: of the rest of its log it cannot know whether the leader has the same.
+    /// A follower acknowledges only entries that the leader has sent: of the rest of its log it cannot know whether the leader has the same.
     fn was_sent(&self, evidence: &Evidence) {
         for (term, index) in &evidence.acknowledged {
             let appended = evidence.appended.get(term);
