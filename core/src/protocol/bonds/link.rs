@@ -477,16 +477,20 @@ impl Link {
     /// The peer's tickets do not let it into the group, or no longer.
     pub(super) fn rejected(&mut self, now: Instant, group: GroupId, shared: &mut Shared) {
         let is_held = self.held.remove(&group).is_some();
-        let phase = self.bonds.get(&group).map(|bond| bond.phase);
-        let is_offered = matches!(phase, Some(Phase::Offered { .. } | Phase::Bonded { .. }));
-        if is_held || is_offered {
+        let bond = self.bonds.get(&group);
+        let phase = bond.map(|bond| bond.phase);
+        // The peer can still take up an offer that has timed out here, and would have the bond alone.
+        let proof_stands = bond.is_some_and(|bond| bond.own == OwnProof::Stands);
+        if is_held || proof_stands {
             let code = CloseCode::GROUP_TICKET_REJECTED;
             self.say(group, Said::Refuse(code), shared);
         }
-        if is_offered {
+        if let Some(Phase::Offered { .. } | Phase::Bonded { .. }) = phase {
             let why = Refusal::NoTicket;
             self.unbond(group, Loss::Refused(why), shared);
             self.part(now, group, Some(why), shared);
+        }
+        if proof_stands {
             // With its refusal the peer gives it up.
             self.bond(group).own = OwnProof::Withdrawn;
         }
@@ -528,6 +532,8 @@ impl Link {
         interest: &mut Interest,
         shared: &mut Shared,
     ) {
+        // A refusal takes back what the peer has offered before.
+        self.held.remove(&group);
         let phase = self.bonds.get(&group).map(|bond| bond.phase);
         if let Some(Phase::Offered { .. } | Phase::Bonded { .. }) = phase {
             self.unbond(group, Loss::Refused(why), shared);

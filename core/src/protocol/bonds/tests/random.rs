@@ -1,4 +1,4 @@
-//! Random runs of three to five nodes. The world checks every frame and every event, the machines themselves after
+//! Random runs of two to five nodes. The world checks every frame and every event, the machines themselves after
 //! each step.
 
 use proptest::prelude::*;
@@ -17,6 +17,7 @@ enum Op {
     Leave(usize, u8),
     Announce(usize),
     Admit(usize, usize, bool),
+    JudgeAnew(usize),
     Send(usize, u8, usize, bool),
     Flood(usize, u8, usize),
 }
@@ -43,6 +44,23 @@ fn ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
     prop::collection::vec((pause, op), 1..60)
 }
 
+/// Two nodes that change their minds about each other's tickets, mostly within a handshake. Among all the other operations
+/// that is rare.
+fn ticket_ops() -> impl Strategy<Value = Vec<(u64, Op)>> {
+    let node = 0..2usize;
+    let op = prop_oneof![
+        6 => (node.clone(), any::<bool>()).prop_map(|(a, on)| Op::Admit(a, 1 - a, on)),
+        4 => node.clone().prop_map(Op::JudgeAnew),
+        4 => node.clone().prop_map(|a| Op::Join(a, BY_TICKET)),
+        2 => node.clone().prop_map(|a| Op::Leave(a, BY_TICKET)),
+        2 => (node.clone(), 0..8_000u64).prop_map(|(a, ms)| Op::Pause(a, ms)),
+        2 => node.prop_map(|a| Op::Send(a, BY_TICKET, 1 - a, false)),
+        1 => Just(Op::Break(0, 1)),
+    ];
+    let pause = prop_oneof![8 => 0..25u64, 1 => 0..7_000u64];
+    prop::collection::vec((pause, op), 1..16)
+}
+
 /// Node 4 has another key in group 3 than all others.
 fn key_of(node: usize, group: u8) -> u8 {
     if (node, group) == (4, 3) { 99 } else { group }
@@ -53,9 +71,8 @@ fn apply(world: &mut World, op: &Op) {
     let (a, b) = match *op {
         Op::Break(a, b) | Op::Cut(a, b, _) | Op::Stall(a, b, _) | Op::Admit(a, b, _) => (a, b),
         Op::Send(a, _, b, _) | Op::Flood(a, _, b) => (a, b),
-        Op::Restart(a) | Op::Pause(a, _) | Op::Join(a, _) | Op::Leave(a, _) | Op::Announce(a) => {
-            (a, a + 1)
-        }
+        Op::Restart(a) | Op::Pause(a, _) | Op::Announce(a) | Op::JudgeAnew(a) => (a, a + 1),
+        Op::Join(a, _) | Op::Leave(a, _) => (a, a + 1),
     };
     let (a, b) = (a % size, b % size);
     if a == b {
@@ -83,6 +100,7 @@ fn apply(world: &mut World, op: &Op) {
         Op::Leave(_, group) => world.leave(a, group),
         Op::Announce(_) => world.announce(a),
         Op::Admit(_, _, on) => world.admit(a, b, on),
+        Op::JudgeAnew(_) => world.judge_anew(a, b),
         Op::Send(_, group, _, wait) => {
             world.send(a, group, b, wait);
         }
@@ -94,6 +112,55 @@ fn apply(world: &mut World, op: &Op) {
     }
 }
 
+/// After `ops` the network heals. Then two nodes are bonded at both ends where they should be, and at neither end elsewhere.
+fn check(seed: u64, size: usize, ops: &[(u64, Op)]) -> Result<(), TestCaseError> {
+    let mut world = World::with_groups(seed, size, &[1]);
+    for (pause, op) in ops {
+        world.run(Duration::from_millis(*pause));
+        apply(&mut world, op);
+    }
+    for a in 0..size {
+        for b in 0..a {
+            world.set_cut(a, b, false);
+            world.set_stalled(a, b, false);
+        }
+    }
+    // Pauses of 8 s at most, silence of 5 s, a redial of 5 s, an offer again after 30 s.
+    world.run(SECOND * 50);
+    for group in 1..5u8 {
+        for a in 0..size {
+            for b in 0..size {
+                let member = |node: usize| {
+                    world
+                        .node(node)
+                        .groups
+                        .contains_key(&super::world::group(group))
+                };
+                let expected = a != b
+                    && member(a)
+                    && member(b)
+                    && key_of(a, group) == key_of(b, group)
+                    && (group != BY_TICKET || world.admits(a, b) && world.admits(b, a));
+                prop_assert_eq!(
+                    world.is_bonded(a, group, b),
+                    expected,
+                    "group {}, {} with {}",
+                    group,
+                    a,
+                    b
+                );
+                if expected {
+                    let before = world.node(b).received.len();
+                    prop_assert!(world.send(a, group, b, false));
+                    world.run(SECOND / 5);
+                    prop_assert_eq!(world.node(b).received.len(), before + 1);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
@@ -103,43 +170,13 @@ proptest! {
         size in 3..6usize,
         ops in ops(),
     ) {
-        let mut world = World::with_groups(seed, size, &[1]);
-        for (pause, op) in &ops {
-            world.run(Duration::from_millis(*pause));
-            apply(&mut world, op);
-        }
-        for a in 0..size {
-            for b in 0..a {
-                world.set_cut(a, b, false);
-                world.set_stalled(a, b, false);
-            }
-        }
-        // Pauses of 8 s at most, silence of 5 s, a redial of 5 s, an offer again after 30 s.
-        world.run(SECOND * 50);
-        for group in 1..5u8 {
-            for a in 0..size {
-                for b in 0..size {
-                    let member = |node: usize| {
-                        world.node(node).groups.contains_key(&super::world::group(group))
-                    };
-                    let expected = a != b
-                        && member(a)
-                        && member(b)
-                        && key_of(a, group) == key_of(b, group)
-                        && (group != BY_TICKET || world.admits(a, b) && world.admits(b, a));
-                    prop_assert_eq!(
-                        world.is_bonded(a, group, b),
-                        expected,
-                        "group {}, {} with {}", group, a, b
-                    );
-                    if expected {
-                        let before = world.node(b).received.len();
-                        prop_assert!(world.send(a, group, b, false));
-                        world.run(SECOND / 5);
-                        prop_assert_eq!(world.node(b).received.len(), before + 1);
-                    }
-                }
-            }
-        }
+        check(seed, size, &ops)?;
+    }
+}
+
+proptest! {
+    #[test]
+    fn both_ends_agree_however_tickets_came_and_went(seed in any::<u64>(), ops in ticket_ops()) {
+        check(seed, 2, &ops)?;
     }
 }

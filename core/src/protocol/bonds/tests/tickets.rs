@@ -6,6 +6,7 @@ use super::world::{BY_TICKET, SECOND, World, group, key};
 use crate::id::Incarnation;
 use crate::protocol::keys::WriteAccess;
 use crate::runtime::Side;
+use crate::time::Duration;
 use crate::wire::CloseCode;
 
 #[test]
@@ -32,6 +33,37 @@ fn members_bond_once_both_take_the_other_s_ticket() {
     world.run(SECOND / 4);
     assert!(!world.is_bonded(0, BY_TICKET, 1) && !world.is_bonded(1, BY_TICKET, 0));
     assert!(refused(&world, 1, Refusal::NoTicket));
+}
+
+/// Node 0 offers a bond, and stops taking the ticket of node 1 at each moment of the next second and a half.
+fn assert_that_an_offer_ends_with_the_ticket(peer_pauses_for: Duration) {
+    for millis in (0..1_500).step_by(10) {
+        let mut world = World::new(1, 2);
+        world.config.handshake_timeout = SECOND / 2;
+        for index in 0..2 {
+            world.start(index);
+            world.join(index, 1, 1);
+        }
+        world.join(1, BY_TICKET, BY_TICKET);
+        world.run(SECOND);
+        world.pause(1, peer_pauses_for);
+        world.join(0, BY_TICKET, BY_TICKET);
+        world.run(Duration::from_millis(millis));
+        world.admit(0, 1, false);
+        world.run(SECOND * 2);
+        let bonds = [(0, 1), (1, 0)].map(|(at, with)| world.is_bonded(at, BY_TICKET, with));
+        assert_eq!(bonds, [false; 2], "rejected after {millis} ms");
+    }
+}
+
+#[test]
+fn an_offer_that_the_peer_holds_ends_with_the_peer_s_ticket() {
+    assert_that_an_offer_ends_with_the_ticket(Duration::ZERO);
+}
+
+#[test]
+fn an_offer_that_has_timed_out_ends_with_the_peer_s_ticket() {
+    assert_that_an_offer_ends_with_the_ticket(SECOND);
 }
 
 /// A peer that knows the group's key, and has no ticket.

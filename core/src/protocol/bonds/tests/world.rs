@@ -327,6 +327,16 @@ impl World {
         self.input(index, admitted);
     }
 
+    /// The node forgets what it knew of the other's tickets, and looks at them anew.
+    pub(super) fn judge_anew(&mut self, index: usize, other: usize) {
+        let admitted = Input::Admitted {
+            group: group(BY_TICKET),
+            peer: self.ids[other],
+            is_admitted: None,
+        };
+        self.input(index, admitted);
+    }
+
     pub(super) fn admits(&self, index: usize, other: usize) -> bool {
         !self.rejected.contains(&(index, other))
     }
