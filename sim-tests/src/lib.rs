@@ -34,6 +34,7 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &collections::Chaos,
     &groups::Created,
     &groups::Late,
+    &groups::PowerCut,
     &versions::Rolling,
     &overlay::Steady,
 ];

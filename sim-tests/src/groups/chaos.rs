@@ -8,16 +8,14 @@
 
 use std::time::Duration;
 
-use smalti_core::NetworkBuilder;
 use smalti_core::groups::{ConsensusConfig, CreationRule, Storage};
-use smalti_sim::Simulation;
 use smalti_sim::faults::{Churn, FaultPlan};
 use smalti_sim::rng::{Streams, below, between, chance};
 
-use super::clients::{Clients, Setting};
+use super::clients::Setting;
 use super::rare;
-use super::script::{SETTLES_MAX, Script};
-use crate::cluster::{Findings, draw_faults, name, observe};
+use super::script::troubled;
+use crate::cluster::{Findings, draw_faults, observe};
 use crate::raft::hasten_catching_up;
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -82,34 +80,12 @@ impl Scenario for Chaos {
         if plan.slow_disks.is_some() {
             findings.reach(rare::SLOW_DISK);
         }
-        let storage = setting.storage;
-        let clients = Clients::new(seed, setting, findings.clone());
-        let mut simulation = Simulation::new(seed)
+        let mut simulation = troubled(seed, hosts, setting, TROUBLE, &findings)
             .faults(plan)
-            .faults_until(TROUBLE)
-            .duration(TROUBLE + SETTLES_MAX);
+            .faults_until(TROUBLE);
         if has_real_stores {
             simulation = simulation.with_real_stores();
         }
-        for host in 0..hosts as usize {
-            let clients = clients.clone();
-            let configure = move |builder: NetworkBuilder| match storage {
-                Storage::Durable => builder.with_data_dir("data"),
-                Storage::InMemory => builder,
-            };
-            simulation = simulation.service_that_starts(&name(host), configure, move |network| {
-                clients.clone().live(host, network)
-            });
-        }
-        let (noted, working) = (findings.clone(), clients.clone());
-        let simulation = simulation.script(move |control| {
-            let script = Script::new(hosts as usize, seed, control, &working, &noted);
-            let findings = noted.clone();
-            async move {
-                let result = run(script).await;
-                findings.conclude(result);
-            }
-        });
         observe(simulation, drawn, &findings, options)
     }
 }
@@ -182,9 +158,4 @@ fn draw_plan(streams: &Streams, storage: Storage) -> FaultPlan {
         plan.add_disk_faults(&mut streams.stream("disks"));
     }
     plan
-}
-
-async fn run(mut script: Script) -> Result<(), String> {
-    script.passes(TROUBLE).await?;
-    script.settles().await.map(drop)
 }

@@ -6,15 +6,13 @@
 
 use std::time::Duration;
 
-use smalti_core::NetworkBuilder;
 use smalti_core::groups::{ConsensusConfig, Storage};
-use smalti_sim::Simulation;
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::{Streams, below, between, chance};
 
 use super::clients::{Clients, Setting};
 use super::rare;
-use super::script::{SETTLES_MAX, Script};
+use super::script::{SETTLES_MAX, Script, members};
 use crate::cluster::{Findings, name, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -99,19 +97,9 @@ impl Scenario for Created {
         let drawn = vec![format!("{hosts} hosts, {storage:?}, {troubles:?}")];
         let lasts = (LASTS_MAX + CATCHES_UP_WITHIN + REACHED_WITHIN * 2) * troubles.len() as u32;
         let clients = Clients::new(seed, setting, findings.clone());
-        let mut simulation = Simulation::new(seed)
+        let simulation = members(seed, hosts, storage, &clients)
             .faults(FaultPlan::default())
             .duration(lasts + SETTLES_MAX);
-        for host in 0..hosts as usize {
-            let clients = clients.clone();
-            let configure = move |builder: NetworkBuilder| match storage {
-                Storage::Durable => builder.with_data_dir("data"),
-                Storage::InMemory => builder,
-            };
-            simulation = simulation.service_that_starts(&name(host), configure, move |network| {
-                clients.clone().live(host, network)
-            });
-        }
         let (noted, working) = (findings.clone(), clients.clone());
         let simulation = simulation.script(move |control| {
             let script = Script::new(hosts as usize, seed, control, &working, &noted);

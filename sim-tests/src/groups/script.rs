@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use smalti_sim::Control;
+use smalti_core::NetworkBuilder;
+use smalti_core::groups::Storage;
+use smalti_sim::{Control, Simulation};
 
-use super::clients::Clients;
+use super::clients::{Clients, Setting};
 use super::rare;
 use super::record::Counts;
 use super::supervisor::Supervisor;
@@ -24,6 +26,46 @@ pub(super) const SETTLES_MAX: Duration = CALMS_DOWN
     .saturating_add(SETTLES_WITHIN)
     .saturating_mul(2)
     .saturating_add(MEETS_WITHIN);
+
+/// Hosts that are all in the group, with their clients.
+pub(super) fn members(seed: u64, hosts: u32, storage: Storage, clients: &Clients) -> Simulation {
+    let configure = move |builder: NetworkBuilder| match storage {
+        Storage::Durable => builder.with_data_dir("data"),
+        Storage::InMemory => builder,
+    };
+    (0..hosts as usize).fold(Simulation::new(seed), |simulation, host| {
+        let clients = clients.clone();
+        simulation.service_that_starts(&name(host), configure, move |network| {
+            clients.clone().live(host, network)
+        })
+    })
+}
+
+/// A group that works for the time `trouble`, and then has to settle. The caller adds the faults.
+pub(super) fn troubled(
+    seed: u64,
+    hosts: u32,
+    setting: Setting,
+    trouble: Duration,
+    findings: &Findings,
+) -> Simulation {
+    let storage = setting.storage;
+    let clients = Clients::new(seed, setting, findings.clone());
+    let findings = findings.clone();
+    members(seed, hosts, storage, &clients)
+        .duration(trouble + SETTLES_MAX)
+        .script(move |control| {
+            let mut script = Script::new(hosts as usize, seed, control, &clients, &findings);
+            let findings = findings.clone();
+            async move {
+                let run = async {
+                    script.passes(trouble).await?;
+                    script.settles().await.map(drop)
+                };
+                findings.conclude(run.await);
+            }
+        })
+}
 
 /// Drives a run: lets time pass, looks after the hosts, and has the group settle in the end.
 pub(super) struct Script {

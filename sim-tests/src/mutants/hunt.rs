@@ -24,6 +24,8 @@ const MEETINGS: &str = "raft-meetings";
 const SMALL: &str = "raft-small";
 /// The scenario for whole nodes.
 const NODES: &str = "groups-chaos";
+/// The scenario for what has to be on disk before it counts.
+const POWER_CUT: &str = "groups-power-cut";
 /// The scenario for applications of two versions.
 const VERSIONS: &str = "versions";
 /// Seeds between two starts: so many that one hunt does not come into the next one's.
@@ -51,9 +53,9 @@ struct Chosen {
 const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     match mutant {
         Mutant::ReadBeforeApplied
-        | Mutant::WriteTakenForDurable
         | Mutant::UnknownRejected
         | Mutant::TimedOutUndecided => Some(NODES),
+        Mutant::WriteTakenForDurable => Some(POWER_CUT),
         Mutant::VersionsIgnored => Some(VERSIONS),
         Mutant::RunsByNumberAlone => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
@@ -128,7 +130,15 @@ pub fn mutants(
     out: &mut dyn Write,
 ) -> io::Result<Result<bool, Misuse>> {
     let mut found_scenarios = BTreeMap::new();
-    for name in [MACHINES, ROLLED_BACK, MEETINGS, SMALL, NODES, VERSIONS] {
+    for name in [
+        MACHINES,
+        ROLLED_BACK,
+        MEETINGS,
+        SMALL,
+        NODES,
+        POWER_CUT,
+        VERSIONS,
+    ] {
         let Some(scenario) = scenarios.iter().find(|it| it.name() == name) else {
             return Ok(Err(misuse(&format!("there is no {name}"))));
         };
