@@ -650,7 +650,10 @@ impl Link {
 
     /// This node has left the group.
     pub(super) fn leave(&mut self, group: GroupId, shared: &mut Shared) {
-        self.held.remove(&group);
+        // A held offer counts as one that arrives now. Without an answer the peer would think that this node has its proof.
+        if !shared.groups.contains_key(&group) && self.held.remove(&group).is_some() {
+            self.say(group, Said::Refuse(CloseCode::GROUP_NOT_MEMBER), shared);
+        }
         if !self.bonds.contains_key(&group) {
             return;
         }

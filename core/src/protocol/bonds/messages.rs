@@ -56,7 +56,7 @@ pub enum Item {
         /// The sender's proof for this link that it may write, where the group asks for one and it may.
         write: Option<Signature>,
     },
-    /// The sender refuses the bond that was offered.
+    /// The sender refuses the bond, and takes its own offer back if it has made one.
     Refuse {
         /// The group.
         group: GroupId,

@@ -35,17 +35,23 @@ fn members_bond_once_both_take_the_other_s_ticket() {
     assert!(refused(&world, 1, Refusal::NoTicket));
 }
 
+/// Two nodes with a link, of which node 1 is in the group that asks for tickets. An offer times out after half a second.
+fn linked() -> World {
+    let mut world = World::new(1, 2);
+    world.config.handshake_timeout = SECOND / 2;
+    for index in 0..2 {
+        world.start(index);
+        world.join(index, 1, 1);
+    }
+    world.join(1, BY_TICKET, BY_TICKET);
+    world.run(SECOND);
+    world
+}
+
 /// Node 0 offers a bond, and stops taking the ticket of node 1 at each moment of the next second and a half.
 fn assert_that_an_offer_ends_with_the_ticket(peer_pauses_for: Duration) {
     for millis in (0..1_500).step_by(10) {
-        let mut world = World::new(1, 2);
-        world.config.handshake_timeout = SECOND / 2;
-        for index in 0..2 {
-            world.start(index);
-            world.join(index, 1, 1);
-        }
-        world.join(1, BY_TICKET, BY_TICKET);
-        world.run(SECOND);
+        let mut world = linked();
         world.pause(1, peer_pauses_for);
         world.join(0, BY_TICKET, BY_TICKET);
         world.run(Duration::from_millis(millis));
@@ -64,6 +70,19 @@ fn an_offer_that_the_peer_holds_ends_with_the_peer_s_ticket() {
 #[test]
 fn an_offer_that_has_timed_out_ends_with_the_peer_s_ticket() {
     assert_that_an_offer_ends_with_the_ticket(SECOND);
+}
+
+#[test]
+fn a_node_that_leaves_while_it_holds_an_offer_bonds_at_once_when_it_is_back() {
+    for millis in 0..100 {
+        let mut world = linked();
+        world.join(0, BY_TICKET, BY_TICKET);
+        world.run(Duration::from_millis(millis));
+        world.leave(1, BY_TICKET);
+        world.join(1, BY_TICKET, BY_TICKET);
+        world.run(SECOND / 4);
+        assert!(world.are_bonded(BY_TICKET, 0, 1), "left after {millis} ms");
+    }
 }
 
 /// A peer that knows the group's key, and has no ticket.
