@@ -80,7 +80,8 @@ impl Scenario for Chaos {
         if plan.slow_disks.is_some() {
             findings.reach(rare::SLOW_DISK);
         }
-        let mut simulation = troubled(seed, hosts, setting, TROUBLE, &findings)
+        // Settings that may lose writes are drawn too, and generations are judged one by one.
+        let mut simulation = troubled(seed, hosts, setting, TROUBLE, |_| Ok(()), &findings)
             .faults(plan)
             .faults_until(TROUBLE);
         if has_real_stores {

@@ -210,12 +210,5 @@ async fn run(
         };
         script.passes(pause).await?;
     }
-    let counts = script.settles().await?;
-    if counts.lost > 0 {
-        return Err(format!(
-            "{} writes were acknowledged and are lost",
-            counts.lost
-        ));
-    }
-    Ok(())
+    script.settles().await?.check_that_all_is_kept()
 }

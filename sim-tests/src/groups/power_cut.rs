@@ -13,6 +13,7 @@ use smalti_sim::time::SimTime;
 
 use super::clients::Setting;
 use super::rare;
+use super::record::Counts;
 use super::script::troubled;
 use crate::cluster::{Findings, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
@@ -81,7 +82,8 @@ impl Scenario for PowerCut {
             format!("{setting:?}"),
         ];
         let findings = Findings::default();
-        let mut simulation = troubled(seed, hosts, setting, TROUBLE, &findings)
+        let check = Counts::check_that_all_is_kept;
+        let mut simulation = troubled(seed, hosts, setting, TROUBLE, check, &findings)
             .fault_schedule(draw_cuts(&streams, hosts, slowness));
         if has_real_stores {
             findings.reach(rare::REAL_STORES);

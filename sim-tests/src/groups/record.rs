@@ -60,6 +60,17 @@ pub(super) struct Counts {
     pub(super) unjudged: u64,
 }
 
+impl Counts {
+    /// # Errors
+    /// Where something that was acknowledged is lost.
+    pub(super) fn check_that_all_is_kept(self) -> Result<(), String> {
+        match self.lost {
+            0 => Ok(()),
+            lost => Err(format!("{lost} writes were acknowledged and are lost")),
+        }
+    }
+}
+
 impl Record {
     /// Something is wrong. The first that is counts.
     pub(super) fn fail(&mut self, cause: String) {

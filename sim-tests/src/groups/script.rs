@@ -41,12 +41,13 @@ pub(super) fn members(seed: u64, hosts: u32, storage: Storage, clients: &Clients
     })
 }
 
-/// A group that works for the time `trouble`, and then has to settle. The caller adds the faults.
+/// A group that works for the time `trouble`, and then has to settle and to pass `check`. The caller adds the faults.
 pub(super) fn troubled(
     seed: u64,
     hosts: u32,
     setting: Setting,
     trouble: Duration,
+    check: fn(Counts) -> Result<(), String>,
     findings: &Findings,
 ) -> Simulation {
     let storage = setting.storage;
@@ -60,7 +61,7 @@ pub(super) fn troubled(
             async move {
                 let run = async {
                     script.passes(trouble).await?;
-                    script.settles().await.map(drop)
+                    check(script.settles().await?)
                 };
                 findings.conclude(run.await);
             }
