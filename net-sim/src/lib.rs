@@ -42,6 +42,7 @@ mod coverage;
 pub mod disk;
 pub mod faults;
 pub mod history;
+mod interrupt;
 pub mod linearizability;
 pub mod link;
 mod names;

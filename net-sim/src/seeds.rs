@@ -20,6 +20,12 @@ impl Seeds {
         self.0.end - self.0.start
     }
 
+    /// All of them.
+    #[must_use]
+    pub fn range(&self) -> Range<u64> {
+        self.0.clone()
+    }
+
     /// The smallest.
     #[must_use]
     pub const fn first(&self) -> u64 {

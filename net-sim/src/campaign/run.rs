@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::arguments::{RunArguments, Shape};
@@ -10,6 +11,7 @@ use super::workers::{Finished, Order, for_each_seed, run_seed};
 use super::{Campaign, Misuse};
 use super::{Outcome, Scenario};
 use crate::Coverage;
+use crate::interrupt::{LastWords, Results, lock};
 
 /// With fewer seeds nothing can be said of how often something happens.
 const SEEDS_TO_JUDGE: u64 = 1_000;
@@ -22,8 +24,10 @@ pub(super) fn run(
     out: &mut impl Write,
 ) -> io::Result<Result<bool, Misuse>> {
     let (mut seeds, mut failures) = (0, 0);
-    for &scenario in selected {
-        let tally = run_scenario(scenario, arguments, campaign, out)?;
+    for (place, &scenario) in selected.iter().enumerate() {
+        let results = Arc::new(Mutex::new(Results::of(arguments.seeds.range())));
+        let _last_words = last_words(scenario.name(), results.clone(), &selected[place + 1..]);
+        let tally = run_scenario(scenario, arguments, campaign, &results, out)?;
         tally.print(scenario, out)?;
         seeds += tally.seeds;
         failures += tally.failures + tally.excessive(scenario);
@@ -141,6 +145,7 @@ fn run_scenario(
     scenario: &dyn Scenario,
     arguments: &RunArguments,
     campaign: &Campaign<'_>,
+    results: &Mutex<Results>,
     out: &mut impl Write,
 ) -> io::Result<Tally> {
     let options = arguments.shape.options();
@@ -150,7 +155,11 @@ fn run_scenario(
         &arguments.seeds,
         Order::Ascending,
         arguments.jobs,
-        |seed| run_seed(scenario, seed, &options),
+        |seed| {
+            let outcome = run_seed(scenario, seed, &options);
+            lock(results).note(seed, outcome.failure.is_none());
+            outcome
+        },
         |finished| {
             tally.add(&finished);
             progress.step(tally.seeds, tally.failures);
@@ -164,6 +173,24 @@ fn run_scenario(
     )?;
     progress.end();
     Ok(tally)
+}
+
+fn last_words(
+    name: &'static str,
+    results: Arc<Mutex<Results>>,
+    later: &[&dyn Scenario],
+) -> LastWords {
+    let later: Vec<_> = later.iter().map(|scenario| scenario.name()).collect();
+    let later = match later.is_empty() {
+        true => String::new(),
+        false => format!("; not begun: {}", later.join(", ")),
+    };
+    LastWords::are(move || {
+        let results = lock(&results);
+        let go_on = results.how_to_go_on(&format!("run {name} --seeds "));
+        // A bar of progress does not end its line.
+        format!("\n{name} is interrupted: {results}{go_on}{later}")
+    })
 }
 
 impl Campaign<'_> {

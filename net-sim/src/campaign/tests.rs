@@ -103,6 +103,30 @@ fn campaign(line: &str) -> (u8, String) {
 }
 
 #[test]
+#[cfg(unix)]
+fn a_run_that_is_interrupted_says_what_has_passed_and_failed_and_where_to_go_on() {
+    use crate::interrupt::tests::{press_ctrl_c, told_when_interrupted};
+
+    let interrupted = super::Simulated::new("cut-short", "", |seed| match seed {
+        7 => press_ctrl_c(),
+        _ => crate::Simulation::new(seed).host("a", move |_| async move {
+            (seed != 4).then_some(()).ok_or("four".into())
+        }),
+    });
+    let told = told_when_interrupted(|| {
+        let arguments = "campaign run all --seeds 2..100 --jobs 1".split(' ');
+        answer(
+            arguments.map(OsString::from),
+            &[&interrupted, &Brittle],
+            &mut io::sink(),
+        )
+        .unwrap();
+    });
+    let line = "cut-short is interrupted: 4 seeds passed, seed 4 failed; go on with run cut-short --seeds 7..100; not begun: brittle\n";
+    assert!(told.ends_with(line), "{told}");
+}
+
+#[test]
 fn all_scenarios_are_listed() {
     let (code, text) = campaign("list");
     assert_eq!(code, 0);

@@ -2,24 +2,21 @@
 
 mod failure;
 mod plan;
+mod progress;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fmt::Write as _;
-use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
 use self::failure::{Test, explain, folder};
 use self::plan::Plan;
-use crate::cluster::{Pulse, log_to_stderr, quietly};
+use self::progress::Progress;
+use crate::cluster::{log_to_stderr, quietly};
+use crate::interrupt::{LastWords, lock, tell};
 use crate::stopwatch::Stopwatch;
 use crate::{Coverage, Simulation, SimulationError};
-
-/// How often progress is told.
-const PROGRESS: Duration = Duration::from_secs(10);
 
 /// The filter of the log where `SMALTI_LOG` gives none.
 const LOG: &str = "debug";
@@ -51,6 +48,9 @@ const LOG: &str = "debug";
 /// | `SMALTI_REPLAY=FILE` | what is left of a failure, with a log as well |
 /// | `SMALTI_SEEDS=0..5000` | these seeds; a single number is how many |
 /// | `SMALTI_FOR=10m` | as many seeds as there is time for, in `s`, `m` or `h` |
+///
+/// A long test says every 10 s how far it has come. On Unix it says so as well when `SIGINT` (Ctrl-C) or `SIGTERM` comes, with the seeds to go on from. From the first
+/// call on these signals end the process, also where it has ignored them or something else in it listens for them.
 ///
 /// `simulation` is called on several threads, and must give the same simulation for the same seed.
 ///
@@ -86,18 +86,12 @@ pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
     }
 }
 
-/// Writes a line past the capture of the test's output.
-fn tell(line: &str) {
-    // Nobody reads it where that fails.
-    let _ = writeln!(std::io::stderr(), "{line}");
-}
-
 /// Runs under way.
 struct Runs {
     plan: Plan,
     begun: Stopwatch,
     next: AtomicU64,
-    passed: AtomicU64,
+    progress: Arc<Mutex<Progress>>,
     /// No further run begins.
     has_failed: AtomicBool,
     failed: Mutex<BTreeMap<u64, SimulationError>>,
@@ -105,30 +99,20 @@ struct Runs {
     /// How many faults have struck in runs that passed, and how many of them have changed nothing.
     faults: AtomicU64,
     idle_faults: AtomicU64,
-    /// The seeds that are being run.
-    running: Mutex<BTreeMap<u64, Watched>>,
-}
-
-/// A run that is watched while it goes on.
-struct Watched {
-    since: Stopwatch,
-    pulse: Arc<Pulse>,
-    hosts: Vec<String>,
 }
 
 impl Runs {
     fn new(plan: Plan) -> Self {
         Self {
             next: AtomicU64::new(plan.seeds.start),
+            progress: Arc::new(Mutex::new(Progress::of(plan.seeds.clone()))),
             plan,
             begun: Stopwatch::start(),
-            passed: AtomicU64::new(0),
             has_failed: AtomicBool::new(false),
             failed: Mutex::default(),
             coverage: Mutex::default(),
             faults: AtomicU64::new(0),
             idle_faults: AtomicU64::new(0),
-            running: Mutex::default(),
         }
     }
 
@@ -137,6 +121,7 @@ impl Runs {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let count = self.plan.seeds.end - self.plan.seeds.start;
         let threads = threads.min(usize::try_from(count).unwrap_or(threads));
+        let _last_words = self.last_words(name);
         // Over once the last worker has dropped its end, however it ends.
         let (working, over) = mpsc::channel::<Infallible>();
         std::thread::scope(|scope| {
@@ -146,31 +131,24 @@ impl Runs {
                     drop(working);
                 });
             }
-            while over.recv_timeout(PROGRESS) == Err(RecvTimeoutError::Timeout) {
-                self.tell(name);
+            while over.recv_timeout(progress::EVERY) == Err(RecvTimeoutError::Timeout) {
+                let line = format!("{name}: {}", lock(&self.progress));
+                tell(&line);
             }
         });
     }
 
-    /// Says how far it has come, past the capture of the test's output: whoever waits or interrupts it sees that.
-    fn tell(&self, name: &str) {
-        let passed = self.passed.load(Ordering::Relaxed);
-        let mut line = format!("{name}: {passed} seeds passed");
-        let running = self.running.lock();
-        for (seed, run) in &*running.unwrap_or_else(PoisonError::into_inner) {
-            let elapsed = run.since.elapsed();
-            if elapsed > PROGRESS {
-                // Writing to a string does not fail.
-                let _ = write!(line, ", seed {seed} runs for {} s", elapsed.as_secs());
-                if let Some((host, simulated)) = run.pulse.read()
-                    && let Some(host) = run.hosts.get(host.0 as usize)
-                {
-                    let simulated = simulated.as_secs_f64();
-                    let _ = write!(line, " and is at {simulated:.3} s, where {host} runs");
-                }
-            }
-        }
-        tell(&line);
+    fn last_words(&self, name: &str) -> LastWords {
+        let (name, progress) = (name.to_owned(), self.progress.clone());
+        let (begun, limit) = (self.begun, self.plan.limit);
+        LastWords::are(move || {
+            let left = limit.map(|limit| limit.saturating_sub(begun.elapsed()).as_secs());
+            let time = left.map(|left| format!("SMALTI_FOR={left}s "));
+            let option = time.unwrap_or_default() + "SMALTI_SEEDS=";
+            let progress = lock(&progress);
+            let go_on = progress.results.how_to_go_on(&option);
+            format!("{name} is interrupted: {progress}{go_on}")
+        })
     }
 
     /// Runs the next seed; `false` where there is none.
@@ -184,12 +162,7 @@ impl Runs {
             return false;
         }
         let simulation = simulation(seed);
-        let watched = Watched {
-            since: Stopwatch::start(),
-            pulse: simulation.pulse(),
-            hosts: simulation.host_names(),
-        };
-        self.note(|running| running.insert(seed, watched));
+        lock(&self.progress).begin(seed, &simulation);
         let simulation = match &self.plan.reduced {
             Some(reduced) => simulation.reduced_to(reduced),
             None => simulation,
@@ -203,13 +176,10 @@ impl Runs {
             None if seed == self.plan.seeds.start => quietly(|| simulation.run_twice()),
             None => quietly(|| simulation.run()),
         };
-        self.note(|running| running.remove(&seed));
+        lock(&self.progress).end(seed, result.is_ok());
         match result {
             Ok(report) => {
-                self.passed.fetch_add(1, Ordering::Relaxed);
-                let coverage = self.coverage.lock();
-                let mut coverage = coverage.unwrap_or_else(PoisonError::into_inner);
-                coverage.add(&report.coverage);
+                lock(&self.coverage).add(&report.coverage);
                 let faults = report.faults.iter().filter(|fault| fault.is_harm());
                 let (faults, idle) = (faults.count(), report.idle_faults().count());
                 self.faults.fetch_add(faults as u64, Ordering::Relaxed);
@@ -217,17 +187,10 @@ impl Runs {
             }
             Err(error) => {
                 self.has_failed.store(true, Ordering::Relaxed);
-                let failed = self.failed.lock();
-                let mut failed = failed.unwrap_or_else(PoisonError::into_inner);
-                failed.insert(seed, error);
+                lock(&self.failed).insert(seed, error);
             }
         }
         true
-    }
-
-    fn note<R>(&self, change: impl FnOnce(&mut BTreeMap<u64, Watched>) -> R) {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut running);
     }
 
     /// Says which states no seed has reached, and whether most of the faults have tested nothing.
@@ -239,10 +202,8 @@ impl Runs {
                 "{name}: {idle} of {faults} faults have changed nothing: do they strike while the application is at work?"
             ));
         }
-        let passed = self.passed.load(Ordering::Relaxed);
-        let coverage = self.coverage.lock();
-        let coverage = coverage.unwrap_or_else(PoisonError::into_inner);
-        for state in coverage.unreached() {
+        let passed = lock(&self.progress).results.passed;
+        for state in lock(&self.coverage).unreached() {
             tell(&format!(
                 "{name}: none of {passed} seeds has reached: {state}"
             ));
@@ -251,14 +212,15 @@ impl Runs {
 
     /// How many seeds have passed, and the lowest that has not.
     fn end(self) -> (u64, Option<(u64, SimulationError)>) {
-        let failed = self.failed.into_inner();
-        let mut failed = failed.unwrap_or_else(PoisonError::into_inner);
-        (self.passed.into_inner(), failed.pop_first())
+        let passed = lock(&self.progress).results.passed;
+        (passed, lock(&self.failed).pop_first())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::takes_place;
 
@@ -329,6 +291,27 @@ mod tests {
         let (_, error) = runs.end().1.unwrap();
         assert_eq!(error.report.operations.len(), 1);
         std::fs::remove_dir_all(folder).unwrap();
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn a_test_that_is_interrupted_says_what_has_passed_and_where_to_go_on() {
+        use crate::interrupt::tests::{press_ctrl_c, told_when_interrupted};
+
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        let all_are_there = std::sync::Barrier::new(threads);
+        let told = told_when_interrupted(|| {
+            check(100_000, |seed| {
+                if seed >= 5 {
+                    all_are_there.wait();
+                    press_ctrl_c();
+                }
+                Simulation::new(seed).host("a", |_| async { Ok(()) })
+            });
+        });
+        let line =
+            "where_to_go_on is interrupted: 5 seeds passed; go on with SMALTI_SEEDS=5..100000\n";
+        assert!(told.ends_with(line), "{told}");
     }
 
     #[test]

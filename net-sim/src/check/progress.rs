@@ -1,0 +1,69 @@
+//! How far the seeds of a test have come.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::Simulation;
+use crate::cluster::Pulse;
+use crate::interrupt::Results;
+use crate::stopwatch::Stopwatch;
+
+/// How often progress is told. A run that takes longer is named.
+pub(super) const EVERY: Duration = Duration::from_secs(10);
+
+pub(super) struct Progress {
+    pub(super) results: Results,
+    running: BTreeMap<u64, Watched>,
+}
+
+/// A run that is watched while it goes on.
+struct Watched {
+    since: Stopwatch,
+    pulse: Arc<Pulse>,
+    hosts: Vec<String>,
+}
+
+impl Progress {
+    pub(super) const fn of(seeds: Range<u64>) -> Self {
+        Self {
+            results: Results::of(seeds),
+            running: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn begin(&mut self, seed: u64, simulation: &Simulation) {
+        let watched = Watched {
+            since: Stopwatch::start(),
+            pulse: simulation.pulse(),
+            hosts: simulation.host_names(),
+        };
+        self.running.insert(seed, watched);
+    }
+
+    pub(super) fn end(&mut self, seed: u64, has_passed: bool) {
+        self.running.remove(&seed);
+        self.results.note(seed, has_passed);
+    }
+}
+
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.results)?;
+        for (seed, run) in &self.running {
+            let elapsed = run.since.elapsed();
+            if elapsed > EVERY {
+                write!(f, ", seed {seed} runs for {} s", elapsed.as_secs())?;
+                if let Some((host, simulated)) = run.pulse.read()
+                    && let Some(host) = run.hosts.get(host.0 as usize)
+                {
+                    let simulated = simulated.as_secs_f64();
+                    write!(f, " and is at {simulated:.3} s, where {host} runs")?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
