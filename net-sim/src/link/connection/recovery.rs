@@ -30,6 +30,10 @@ fn take_first(
     packets: &mut VecDeque<SentPacket>,
     numbers: &RangeInclusive<u64>,
 ) -> Option<SentPacket> {
+    // Most ranges of an acknowledgement are old news.
+    if packets.front()?.number > *numbers.end() {
+        return None;
+    }
     let place = packets.partition_point(|packet| packet.number < *numbers.start());
     if numbers.contains(&packets.get(place)?.number) {
         packets.remove(place)
