@@ -1,11 +1,13 @@
-//! How fast the simulator is: `cargo run --release -p smalti-sim --example speed --features full -- [bare|discovery|group]`.
+//! How fast the simulator is: `cargo run --release -p smalti-sim --example speed --features full -- [bare|discovery|group|warm-start]`.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use smalti_core::collections::Map;
+use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::groups::Storage;
 use smalti_core::protocol::Machine;
 use smalti_core::time::Instant;
-use smalti_core::{Network, StoreId, unique_id};
+use smalti_core::{Network, NetworkBuilder, StoreId, unique_id};
 use smalti_sim::bare::{Context, Environment, LinkEvent, LinkId, LinkInput, Links, World};
 use smalti_sim::time::SimTime;
 use smalti_sim::trace::digest;
@@ -99,6 +101,8 @@ impl Environment<Echo> for Net {
     }
 }
 
+type Configure = fn(Simulation) -> Simulation;
+
 fn main() {
     let asked = std::env::args().nth(1);
     let is_asked = |what| asked.as_deref().is_none_or(|asked| asked == what);
@@ -107,20 +111,21 @@ fn main() {
     }
     if is_asked("discovery") {
         cluster("", |simulation| simulation);
+        cluster(" without tokio's timers", Simulation::without_tokio_timers);
         #[cfg(feature = "full")]
         cluster(" over quic", Simulation::over_quic);
     }
     if is_asked("group") {
-        group();
+        group("", |simulation| simulation);
+        group(" without tokio's timers", Simulation::without_tokio_timers);
+    }
+    if is_asked("warm-start") {
+        warm_start();
     }
 }
 
 /// Five nodes that share a map, to which one of them writes ten times a second.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "applications keep time by tokio, whose clock is simulated"
-)]
-fn group() {
+fn group(how: &str, configure: Configure) {
     const ID: StoreId = unique_id!("map of the benchmark");
     let simulation = (0..5).fold(Simulation::new(1), |simulation, number| {
         simulation.host(&format!("host-{number}"), move |network| async move {
@@ -129,16 +134,58 @@ fn group() {
                 if number == 0 {
                     map.insert(count % 10, count).await?;
                 }
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                smalti_sim::sleep(Duration::from_millis(100)).await;
             }
             Ok(())
         })
     });
-    measure("5 hosts with a map", &simulation);
+    measure(&format!("5 hosts with a map{how}"), &configure(simulation));
+}
+
+/// Three nodes write once to a durable map that has had 10,000 writes: in each run anew, and from a warm start.
+fn warm_start() {
+    const ID: StoreId = unique_id!("durable map of the benchmark");
+    let writing = |simulation: Simulation, keys: Range<u32>| {
+        let hosts = (0..3).fold(simulation, |simulation, number| {
+            let (name, keys) = (format!("host-{number}"), keys.clone());
+            let on_disk = |builder: NetworkBuilder| builder.with_data_dir("data");
+            simulation.host_with(&name, on_disk, move |network| {
+                let keys = keys.clone();
+                async move {
+                    let durable = CollectionConfig::default().with_storage(Storage::Durable);
+                    let map = Map::online_writer_with_config(&network, ID, durable).await?;
+                    for key in keys.clone().filter(|_| number == 0) {
+                        map.insert(key, key).await?;
+                    }
+                    while map.len() < keys.end as usize {
+                        smalti_sim::sleep(Duration::from_millis(100)).await;
+                    }
+                    // The others may still need this writer.
+                    smalti_sim::sleep(Duration::from_secs(1)).await;
+                    Ok(())
+                }
+            })
+        });
+        hosts
+            .without_tokio_timers()
+            .duration(Duration::from_secs(1_000))
+    };
+    let filled = writing(Simulation::new(0), 0..10_000).run_to_warm_start();
+    let filled = filled.expect("nothing goes wrong");
+    let anew = writing(Simulation::new(1), 0..10_001);
+    let warm = writing(Simulation::from_warm_start(&filled, 1), 10_000..10_001);
+    for (how, simulation) in [("anew", anew), ("from a warm start", warm)] {
+        let begin = real_time();
+        simulation.run().expect("nothing goes wrong");
+        println!(
+            "a write after 10,000 others, {how}: {:.1?}",
+            real_time() - begin
+        );
+    }
 }
 
 /// Nodes that find each other and then have nothing to do but to stay in touch.
-fn cluster(over: &str, configure: fn(Simulation) -> Simulation) {
+fn cluster(how: &str, configure: Configure) {
     for hosts in [2, 4, 8, 10, 16] {
         let simulation = (0..hosts).fold(Simulation::new(1), |simulation, number| {
             simulation.host(
@@ -155,7 +202,7 @@ fn cluster(over: &str, configure: fn(Simulation) -> Simulation) {
         let simulation = configure(simulation)
             .duration(Duration::from_secs(120))
             .script(|control| async move { control.sleep(Duration::from_secs(100)).await });
-        measure(&format!("{hosts} hosts{over}"), &simulation);
+        measure(&format!("{hosts} hosts{how}"), &simulation);
     }
 }
 

@@ -21,7 +21,7 @@
 //! | [`time`] | the time of a run, and clocks that drift and jump |
 //!
 //! How it fits together, top down: a [`Simulation`] has its hosts run in turns, and applies faults and the script in between
-//! (`cluster/running.rs`); each has an executor (`cluster/executors.rs`); a host's runtime (`cluster/runtime.rs`)
+//! (`cluster/running.rs`); each has an executor (`cluster/executors/`); a host's runtime (`cluster/runtime.rs`)
 //! implements core's traits, each call going through the fence of the host's present life
 //! (`cluster/state.rs`); its transport (`cluster/transport/`) drives a [`link::Endpoint`] over a socket
 //! (`cluster/socket.rs`) on which [`faults::FaultLayer`] decides the fate of every packet. With the feature
@@ -30,7 +30,8 @@
 //!
 //! What an application must not do to stay replayable: read a clock or draw randomness other than its
 //! node's, start threads, iterate default-hashed maps, or use `tokio::select!` without `biased;`. Tasks of
-//! `tokio::spawn` and `tokio::time` are fine: they run on the host's executor, whose clock is simulated.
+//! `tokio::spawn` and `tokio::time` are fine: they run on the host's executor, whose clock is simulated. Runs are faster
+//! [without tokio's timers](Simulation::without_tokio_timers).
 //! [`Simulation::run_twice`] finds what was overlooked.
 
 pub mod bare;
@@ -64,7 +65,7 @@ use std::fmt;
 pub use check::check;
 pub use cluster::{
     AppResult, Cause, Control, Nat, OperationId, Report, SimulatedTime, Simulation,
-    SimulationError, takes_place,
+    SimulationError, WarmStart, sleep, takes_place, timeout,
 };
 pub use coverage::{Coverage, reached};
 

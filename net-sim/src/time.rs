@@ -76,6 +76,11 @@ pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// `duration`, rounded down to what executors count.
+pub(crate) fn whole_millis(duration: Duration) -> Duration {
+    duration - Duration::from_nanos(u64::from(duration.subsec_nanos()) % 1_000_000)
+}
+
 /// What every node's wall clock shows when a run begins, before its own offset: 14 November 2023.
 pub const EPOCH: WallTime = WallTime::from_micros(1_700_000_000_000_000);
 

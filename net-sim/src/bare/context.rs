@@ -20,6 +20,8 @@ pub(super) enum Scheduled<I, T> {
     Reply(NodeIndex, u32, I),
     /// The node's deadline may have come.
     Timer(NodeIndex, u32),
+    /// The slow node has taken its time for an input, if it is still in this life.
+    Turn(NodeIndex, u32),
     /// For the environment.
     Event(T),
     /// A fault of the schedule, by its place there.

@@ -417,6 +417,30 @@ fn a_paused_node_hears_all_when_it_goes_on() {
 }
 
 #[test]
+fn a_slow_node_hears_one_thing_after_the_other_and_all_in_order() {
+    let (mut world, link) = linked();
+    let begun = world.now();
+    let heard_after = |world: &mut Talk, millis| {
+        world.run_until(begun + Duration::from_millis(millis));
+        numbers(world, B)
+    };
+    world.apply(Fault::SlowNode(B, Duration::from_millis(100)));
+    world.input(A, Hear::Do(Do::SendAll(link, 5)));
+    assert!(heard_after(&mut world, 99).is_empty());
+    assert_eq!(heard_after(&mut world, 250), [0, 1]);
+    world.apply(Fault::Pause(B));
+    assert_eq!(heard_after(&mut world, 350), [0, 1]);
+    world.apply(Fault::Resume(B));
+    assert_eq!(heard_after(&mut world, 399), [0, 1]);
+    assert_eq!(heard_after(&mut world, 450), [0, 1, 2]);
+    // It ends what it is at, and then has caught up.
+    world.apply(Fault::SlowNode(B, Duration::ZERO));
+    world.input(A, Hear::Do(Do::Send(link, 5)));
+    assert_eq!(heard_after(&mut world, 499), [0, 1, 2]);
+    assert_eq!(heard_after(&mut world, 550), [0, 1, 2, 3, 4, 5]);
+}
+
+#[test]
 fn a_clock_that_runs_fast_wakes_early() {
     let mut world = talk(LinkFaults::default());
     world.apply(Fault::Drift(B, 100_000));

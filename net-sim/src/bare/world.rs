@@ -1,6 +1,7 @@
 //! The loop itself.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use smalti_core::protocol::Machine;
 use smalti_core::time::Instant;
@@ -15,7 +16,7 @@ use crate::rng::Streams;
 use crate::time::{NodeClock, SimTime};
 use crate::trace::{EventKind, Trace, digest};
 
-/// Inputs that wait for a paused node, at most; more are dropped, as by a socket whose buffer is full.
+/// Inputs that wait for a paused or slow node, at most; more are dropped, as by a socket whose buffer is full.
 const BACKLOG_MAX: usize = 65_536;
 
 struct Node<M: Machine> {
@@ -26,6 +27,12 @@ struct Node<M: Machine> {
     crash_after: Option<u32>,
     /// What came while the node was paused.
     backlog: VecDeque<M::Input>,
+    /// How long it takes for an input; zero unless it is slow.
+    cost: Duration,
+    /// It is at an input, and a [`Scheduled::Turn`] is on its way.
+    is_busy: bool,
+    /// What waits for its turn on the slow node.
+    queued: VecDeque<M::Input>,
 }
 
 /// Nodes, each with one machine, in an environment. See the [module](super).
@@ -86,6 +93,9 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
             wake_at: SimTime::NEVER,
             crash_after: None,
             backlog: VecDeque::new(),
+            cost: Duration::ZERO,
+            is_busy: false,
+            queued: VecDeque::new(),
         });
         let clock = NodeClock::new();
         self.context.nodes.push(NodeStatus {
@@ -145,6 +155,11 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
                 if self.context.life(node) == life && self.nodes[node.0 as usize].wake_at == at {
                     self.nodes[node.0 as usize].wake_at = SimTime::NEVER;
                     self.wake(node);
+                }
+            }
+            Scheduled::Turn(node, life) => {
+                if self.context.life(node) == life {
+                    self.end_turn(node);
                 }
             }
             Scheduled::Event(event) => {
@@ -270,6 +285,36 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
         let Some(node) = self.nodes.get_mut(index.0 as usize) else {
             return;
         };
+        // Nothing overtakes what has come while the node was slow.
+        if node.cost.is_zero() && node.queued.is_empty() {
+            return self.handle(index, input);
+        }
+        if node.machine.is_some() && node.queued.len() < BACKLOG_MAX {
+            node.queued.push_back(input);
+            self.begin_turn(index);
+        }
+    }
+
+    /// The slow node begins with the next input that waits, unless it is at one.
+    fn begin_turn(&mut self, index: NodeIndex) {
+        let node = &mut self.nodes[index.0 as usize];
+        if !node.queued.is_empty() && !std::mem::replace(&mut node.is_busy, true) {
+            let turn = Scheduled::Turn(index, self.context.life(index));
+            self.context.queue.push(self.context.now + node.cost, turn);
+        }
+    }
+
+    fn end_turn(&mut self, index: NodeIndex) {
+        let node = &mut self.nodes[index.0 as usize];
+        node.is_busy = false;
+        if let Some(input) = node.queued.pop_front() {
+            self.handle(index, input);
+        }
+        self.begin_turn(index);
+    }
+
+    fn handle(&mut self, index: NodeIndex, input: M::Input) {
+        let node = &mut self.nodes[index.0 as usize];
         let status = &self.context.nodes[index.0 as usize];
         if status.paused {
             if status.up && node.backlog.len() < BACKLOG_MAX {
@@ -392,6 +437,11 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
                 }
             }
             Fault::Resume(index) => self.resume(*index),
+            Fault::SlowNode(index, cost) => {
+                if let Some(node) = self.nodes.get_mut(index.0 as usize) {
+                    node.cost = *cost;
+                }
+            }
             Fault::Drift(index, ppm) => {
                 if let Some(status) = self.context.nodes.get_mut(index.0 as usize) {
                     status.clock.set_drift(now, *ppm);
@@ -442,6 +492,8 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
         }
         node.wake_at = SimTime::NEVER;
         node.backlog.clear();
+        node.queued.clear();
+        node.is_busy = false;
         let status = &mut self.context.nodes[index.0 as usize];
         status.up = false;
         status.paused = false;
@@ -468,10 +520,12 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
             return;
         };
         if std::mem::take(&mut status.paused) {
-            for input in std::mem::take(&mut self.nodes[index.0 as usize].backlog) {
+            let node = &mut self.nodes[index.0 as usize];
+            // What still waits for its turn has come later.
+            for input in node.backlog.drain(..).chain(node.queued.drain(..)) {
                 self.context.deliver(index, input);
             }
-            self.nodes[index.0 as usize].wake_at = SimTime::NEVER;
+            node.wake_at = SimTime::NEVER;
             self.look_at_deadline(index);
         }
     }

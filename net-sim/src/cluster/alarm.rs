@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::time::Sleep;
 
+use super::timers::Timer;
 use crate::time::SimTime;
 
 /// A time by the clock of a host's executor. Only differences count: where it begins is the real clock's, which shows nowhere.
@@ -17,8 +18,14 @@ pub(super) type Reading = tokio::time::Instant;
 
 #[derive(Default)]
 pub(super) struct Alarm {
-    sleep: Option<Pin<Box<Sleep>>>,
+    /// Of the host on which it was polled first.
+    timer: Option<Kind>,
     set_for: SimTime,
+}
+
+enum Kind {
+    Tokio(Pin<Box<Sleep>>),
+    Own(Timer),
 }
 
 impl Alarm {
@@ -35,27 +42,39 @@ impl Alarm {
             return Poll::Pending;
         }
         let deadline = || Reading::now() + at.since(now);
-        let sleep = match &mut self.sleep {
-            Some(sleep) => {
-                if self.set_for != at {
+        let has_moved = std::mem::replace(&mut self.set_for, at) != at && self.timer.is_some();
+        let timer = self
+            .timer
+            .get_or_insert_with(|| match Timer::of_this_host() {
+                Some(timer) => Kind::Own(timer),
+                None => Kind::Tokio(Box::pin(tokio::time::sleep_until(deadline()))),
+            });
+        match timer {
+            Kind::Tokio(sleep) => {
+                if has_moved {
                     sleep.as_mut().reset(deadline());
                 }
-                sleep
+                sleep.as_mut().poll(cx)
             }
-            none => none.insert(Box::pin(tokio::time::sleep_until(deadline()))),
-        };
-        self.set_for = at;
-        sleep.as_mut().poll(cx)
+            Kind::Own(timer) => {
+                timer.set(at, cx.waker());
+                Poll::Pending
+            }
+        }
     }
 
     /// Wakes the waiting task at `at`, where that is sooner than it is set for. Any host may call this.
     pub(super) fn hasten(&mut self, at: SimTime) {
-        if let Some(sleep) = &mut self.sleep
-            && at < self.set_for
-        {
-            let deadline = sleep.deadline() - self.set_for.since(at);
-            sleep.as_mut().reset(deadline);
-            self.set_for = at;
+        let Some(timer) = self.timer.as_mut().filter(|_| at < self.set_for) else {
+            return;
+        };
+        match timer {
+            Kind::Tokio(sleep) => {
+                let deadline = sleep.deadline() - self.set_for.since(at);
+                sleep.as_mut().reset(deadline);
+            }
+            Kind::Own(timer) => timer.move_to(at),
         }
+        self.set_for = at;
     }
 }

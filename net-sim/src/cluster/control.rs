@@ -174,6 +174,16 @@ impl Control {
             .for_each(|node| self.ask(Fault::Resume(node)));
     }
 
+    /// The hosts are slow from now on, as on a machine that is overloaded: each time that one of their tasks runs, it takes `cost`, and the others wait
+    /// for their turn. Zero ends it. A host stays slow when it is started again.
+    ///
+    /// The tasks are those that a [pause](Self::pause) holds up. A message between two nodes passes through several of them at each end.
+    pub fn slow_node(&self, hosts: impl HostNames, cost: Duration) {
+        self.nodes(hosts)
+            .into_iter()
+            .for_each(|node| self.ask(Fault::SlowNode(node, cost)));
+    }
+
     /// The clocks of the hosts run fast by parts per million from now on, or slow where negative.
     pub fn drift(&self, hosts: impl HostNames, ppm: i32) {
         self.nodes(hosts)

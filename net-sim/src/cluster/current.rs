@@ -8,6 +8,7 @@ use smalti_core::witness::{Witness, witnessed_by};
 
 use super::agreement;
 use super::points::decide;
+use super::present::Present;
 use super::state::{Run, RunState};
 use crate::NodeIndex;
 use crate::time::SimTime;
@@ -56,6 +57,11 @@ pub(crate) fn here() -> (SimTime, Option<NodeIndex>) {
     };
     let state = run.lock();
     (state.time_here(), state.host_here())
+}
+
+/// The present of the run that is under way on this thread.
+pub(super) fn now() -> SimTime {
+    Present::get().unwrap_or_else(|| here().0)
 }
 
 impl RunState {

@@ -20,6 +20,8 @@ enum At {
     SlowDisk(NodeIndex),
     /// The tasks of a node.
     Pause(NodeIndex),
+    /// The same, which take time.
+    SlowNode(NodeIndex),
 }
 
 /// How much each fault has touched, in the order in which they struck.
@@ -51,6 +53,7 @@ impl Effects {
             | Fault::FillDisk(node) => works(At::Disk(*node)),
             Fault::SlowDisk(node, _) => works(At::SlowDisk(*node)),
             Fault::Pause(node) => works(At::Pause(*node)),
+            Fault::SlowNode(node, _) => works(At::SlowNode(*node)),
             // The node is another from then on.
             Fault::Crash(_)
             | Fault::CrashAfter(..)
@@ -102,6 +105,11 @@ impl Effects {
     /// A task waits for its node to go on.
     pub(super) fn held_up(&mut self, node: NodeIndex) {
         self.touch(At::Pause(node), 1);
+    }
+
+    /// A task takes time on its slow node.
+    pub(super) fn slowed_down(&mut self, node: NodeIndex) {
+        self.touch(At::SlowNode(node), 1);
     }
 
     pub(super) fn take(&mut self) -> Vec<u64> {

@@ -45,6 +45,7 @@ mod panics;
 mod places;
 mod points;
 mod present;
+mod processor;
 mod pulse;
 mod report;
 mod running;
@@ -55,7 +56,10 @@ mod state;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod timers;
 mod transport;
+mod waiting;
+mod warm;
 mod wire;
 
 pub use control::{Control, HostNames};
@@ -70,3 +74,5 @@ pub(crate) use panics::quietly;
 pub(crate) use pulse::Pulse;
 pub use report::Report;
 pub use simulation::{AppResult, PORT, Simulation};
+pub use waiting::{sleep, timeout};
+pub use warm::WarmStart;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::runtime::{BoxFuture, Nearby, Presence};
 
-use super::runtime::sleep;
 use super::state::{Life, Run};
+use super::waiting::sleep;
 use crate::NodeIndex;
 use crate::rng::between;
 use crate::time::SimTime;

@@ -72,6 +72,14 @@ impl Drop for PanicWatch {
     }
 }
 
+/// The words of a panic, and what to do where tokio's own advice is of no use on a simulated host.
+pub(super) fn with_advice(message: String) -> String {
+    match message.contains("timers are disabled") {
+        true => "tokio's timers are switched off: wait by `Network::clock`, or leave `without_tokio_timers` out".to_owned(),
+        false => message,
+    }
+}
+
 /// Keeps the panic where it is the first of a run. Gives whether it is of one.
 fn note(info: &PanicHookInfo<'_>) -> bool {
     // A panic within this function, or while the cell is gone, must not become an abort.

@@ -15,21 +15,22 @@ use super::control::Control;
 use super::current::CurrentRun;
 use super::effects::Effects;
 use super::error::{Cause, SimulationError};
-use super::executors::{Executors, OwnExecutors};
+use super::executors::{Due, Executors, OwnExecutors, Stepped};
 #[cfg(feature = "full")]
 use super::full::TurmoilHosts;
 use super::operations::Operations;
-use super::panics::{PanicReport, PanicWatch};
+use super::panics::{PanicReport, PanicWatch, with_advice};
 use super::places::Places;
 use super::report::Report;
 use super::runtime::{HostTask, SimRuntime};
 use super::simulation::{App, AppResult, LocalFuture, Simulation};
 use super::state::{HostState, Life, Run, RunState};
+use super::warm::WarmStart;
 use super::wire::Wire;
 use crate::disk::SimDisk;
 use crate::faults::{Fault, FaultEvent, FaultLayer, LinkFaults};
 use crate::rng::Streams;
-use crate::time::SimTime;
+use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
 use crate::{Coverage, NodeIndex};
 
@@ -60,6 +61,9 @@ impl<'a> Running<'a> {
         simulation: &'a Simulation,
         recorded: Range<u64>,
     ) -> Result<Self, SimulationError> {
+        if let Some(why) = simulation.flaw() {
+            return Err(simulation.failed_to_set_up(why));
+        }
         let panics = PanicWatch::begin();
         let streams = Streams::new(simulation.seed);
         let hosts = u32::try_from(simulation.hosts.len()).unwrap_or(u32::MAX);
@@ -70,11 +74,16 @@ impl<'a> Running<'a> {
             .unwrap_or_else(|| simulation.plan.schedule(&streams, hosts, until.into()));
         let mut trace = Trace::new();
         trace.record_lines(recorded);
-        let host_states = simulation
+        let mut host_states: Vec<_> = simulation
             .hosts
             .iter()
             .map(|host| HostState::new(host.name.clone(), host.awaited, &streams))
             .collect();
+        if let Some(warm_start) = &simulation.warm_start {
+            host_states
+                .iter_mut()
+                .for_each(|host| warm_start.restore(host));
+        }
         let reduced = simulation.reduced.as_ref();
         let mut coverage = Coverage::default();
         for state in &simulation.rare_states {
@@ -108,14 +117,6 @@ impl<'a> Running<'a> {
             points: BTreeMap::new(),
             is_over: false,
         });
-        for (place, host) in simulation.hosts.iter().enumerate() {
-            let mut others = simulation.hosts[..place].iter();
-            if others.any(|other| other.name == host.name) {
-                let name = &host.name;
-                let why = format!("two hosts are called {name:?}: give each a name of its own");
-                return Err(simulation.failed_to_set_up(why));
-            }
-        }
         let mut executors = executors(simulation, &run);
         for node in (0..hosts).map(NodeIndex) {
             if reduced.is_some_and(|reduced| reduced.absent.contains(&node)) {
@@ -147,13 +148,26 @@ impl<'a> Running<'a> {
     }
 
     pub(super) fn run(mut self) -> Result<Report, SimulationError> {
-        let result = loop {
-            match self.step() {
-                Ok(false) => {}
-                Ok(true) => break Ok(()),
-                Err(cause) => break Err(cause),
-            }
-        };
+        let result = self.run_to_end();
+        self.end(result)
+    }
+
+    /// Runs to the end, and cuts the power of all hosts there.
+    pub(super) fn run_to_warm_start(mut self) -> Result<WarmStart, SimulationError> {
+        let result = self.run_to_end();
+        for node in (0..).map(NodeIndex).take(self.simulation.hosts.len()) {
+            self.crash(node);
+        }
+        let warm_start = WarmStart::left_by(self.simulation, &self.run.lock());
+        self.end(result).map(|_| warm_start)
+    }
+
+    fn run_to_end(&mut self) -> Result<(), Cause> {
+        while !self.step()? {}
+        Ok(())
+    }
+
+    fn end(self, result: Result<(), Cause>) -> Result<Report, SimulationError> {
         if let Err(cause) = &result {
             tracing::error!("the run fails: {cause}");
         }
@@ -277,7 +291,7 @@ impl<'a> Running<'a> {
             let host = host.map(|node| state.host(node).name.to_string());
             return Err(Cause::Panic {
                 host,
-                message,
+                message: with_advice(message),
                 location,
             });
         }
@@ -341,6 +355,7 @@ impl<'a> Running<'a> {
                 };
                 waiting.into_iter().for_each(Waker::wake);
             }
+            Fault::SlowNode(node, cost) => self.run.lock().host_mut(node).processor.slow_down(cost),
             Fault::Drift(node, ppm) => self.run.lock().host_mut(node).clock.set_drift(now, ppm),
             Fault::Jump(node, micros) => self.run.lock().host_mut(node).clock.jump(micros),
             // The fault layer has taken note.
@@ -395,6 +410,7 @@ impl<'a> Running<'a> {
             host.paused = false;
             host.finished = false;
             host.waiting_for_resume.clear();
+            host.processor.clear();
             !std::mem::replace(&mut host.fenced, true)
         };
         if was_up {
@@ -424,8 +440,7 @@ fn unheard(something: impl FnOnce()) {
 
 /// The longest step, in whole milliseconds, where a packet takes so long at least.
 fn stride(least_latency: Duration) -> Duration {
-    let step = least_latency.clamp(STEP_MIN, STEP_MAX);
-    step - Duration::from_nanos(u64::from(step.subsec_nanos()) % 1_000_000)
+    whole_millis(least_latency.clamp(STEP_MIN, STEP_MAX))
 }
 
 /// What the hosts of a simulation run on.
@@ -435,7 +450,11 @@ fn executors(simulation: &Simulation, run: &Run) -> Box<dyn Executors> {
     if simulation.over_quic {
         return Box::new(TurmoilHosts::new(run, simulation.seed, apps));
     }
-    Box::new(OwnExecutors::new(run, simulation.pulse.clone(), apps))
+    let pulse = simulation.pulse.clone();
+    match simulation.has_tokio_timers {
+        true => Box::new(OwnExecutors::<Stepped>::new(run, pulse, apps)),
+        false => Box::new(OwnExecutors::<Due>::new(run, pulse, apps)),
+    }
 }
 
 /// One life of a host. It never ends by itself: what the application has left behind runs on.
@@ -446,12 +465,7 @@ pub(super) async fn run_host(run: Run, node: NodeIndex, app: App) {
         state.begin_life(node)
     };
     let runtime: Arc<dyn Runtime> = Arc::new(SimRuntime::new(run.clone(), life));
-    let result = HostTask {
-        run: run.clone(),
-        life,
-        task: app(runtime, life.life),
-    }
-    .await;
+    let result = HostTask::new(run.clone(), life, app(runtime, life.life)).await;
     finish(&run, life, result);
     std::future::pending::<()>().await;
 }

@@ -21,7 +21,9 @@ use super::alarm::Alarm;
 use super::nearby::{Nobody, SimNearby};
 use super::present::Present;
 use super::state::{Life, Run};
+use super::waiting::sleep;
 use super::{stores, transport};
+use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, digest};
 
 /// What one life of one host has of the world.
@@ -97,14 +99,6 @@ pub(super) async fn sleep_until(run: &Run, life: Life, deadline: Instant) {
     .await;
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the executor of a host has the simulated clock"
-)]
-pub(super) async fn sleep(duration: std::time::Duration) {
-    tokio::time::sleep(duration).await;
-}
-
 impl Entropy for SimRuntime {
     fn seed(&self, label: &str) -> [u8; 32] {
         self.run.lock().draw_seed(self.life, label)
@@ -118,11 +112,8 @@ impl Spawner for SimRuntime {
     )]
     fn spawn(&self, _name: &'static str, task: BoxFuture<'static, ()>) {
         // By the host's own executor: the handle may have been taken to another host.
-        self.executor.spawn(HostTask {
-            run: self.run.clone(),
-            life: self.life,
-            task,
-        });
+        self.executor
+            .spawn(HostTask::new(self.run.clone(), self.life, task));
     }
 
     fn blocking(&self, name: &'static str, work: BlockingWork) {
@@ -227,35 +218,64 @@ impl Transport for SimRuntime {
     }
 }
 
-/// A task of a host: it stands still while the host is paused, and for good once it has crashed.
+/// A task of a host: it stands still while the host is paused, and for good once it has crashed. On a slow host it waits for its turn.
 pub(super) struct HostTask<F> {
-    pub(super) run: Run,
-    pub(super) life: Life,
-    pub(super) task: F,
+    run: Run,
+    life: Life,
+    task: F,
+    /// When the slow host runs it next.
+    turn: Option<(SimTime, Alarm)>,
+}
+
+impl<F> HostTask<F> {
+    pub(super) const fn new(run: Run, life: Life, task: F) -> Self {
+        Self {
+            run,
+            life,
+            task,
+            turn: None,
+        }
+    }
 }
 
 impl<F: Future + Unpin> Future for HostTask<F> {
     type Output = F::Output;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let Self {
+            run,
+            life,
+            task,
+            turn,
+        } = self.get_mut();
         let now = {
-            let mut state = self.run.lock();
-            if !state.is_live(self.life) {
+            let mut state = run.lock();
+            if !state.is_live(*life) {
                 return Poll::Pending;
             }
-            let now = state.sim_time(self.life);
-            let host = state.host_mut(self.life.node);
+            let now = state.sim_time(*life);
+            let host = state.host_mut(life.node);
             if !host.may_poll(now) {
                 return Poll::Pending;
             }
             if host.paused {
                 host.waiting_for_resume.push(cx.waker().clone());
-                state.effects.held_up(self.life.node);
+                state.effects.held_up(life.node);
                 return Poll::Pending;
+            }
+            if host.processor.is_slow() && turn.is_none() {
+                // Rounded down, or else each task would wait for a whole millisecond, however little it takes.
+                let wait = whole_millis(host.processor.book(now).since(now));
+                *turn = Some((now + wait, Alarm::default()));
+                state.effects.slowed_down(life.node);
             }
             now
         };
+        if let Some((at, alarm)) = turn {
+            ready!(alarm.poll_at(cx, now, *at));
+            *turn = None;
+        }
         let _present = Present::is(now);
-        Pin::new(&mut self.task).poll(cx)
+        Pin::new(task).poll(cx)
     }
 }

@@ -23,6 +23,7 @@ use super::places::first_address_of;
 use super::pulse::Pulse;
 use super::report::Report;
 use super::running::Running;
+use super::warm::WarmStart;
 use crate::faults::{FaultPlan, FaultSchedule};
 use crate::names::Names;
 use crate::reduced::Reduced;
@@ -74,6 +75,8 @@ pub struct Simulation {
     nats: Vec<(String, Nat)>,
     pub(super) rare_states: Vec<&'static str>,
     pub(super) states_may_differ: bool,
+    pub(super) has_tokio_timers: bool,
+    pub(super) warm_start: Option<WarmStart>,
     pub(super) script: Option<Script>,
     pub(super) duration: Duration,
     pub(super) recorded: Range<u64>,
@@ -102,6 +105,8 @@ impl Simulation {
             nats: Vec::new(),
             rare_states: Vec::new(),
             states_may_differ: false,
+            has_tokio_timers: true,
+            warm_start: None,
             script: None,
             duration: DURATION_DEFAULT,
             recorded: 0..0,
@@ -111,6 +116,31 @@ impl Simulation {
             #[cfg(feature = "full")]
             real_stores: false,
         }
+    }
+
+    /// A simulation that goes on from `warm_start`, in the same network and with the same kind of stores. Hosts are added as ever. One that has the name of
+    /// a host of the warm start is that host, started again; the others are new. All that happens from here on follows from `seed`, and the time of the run
+    /// begins at zero.
+    #[must_use]
+    pub fn from_warm_start(warm_start: &WarmStart, seed: u64) -> Self {
+        Self {
+            network: warm_start.network(),
+            warm_start: Some(warm_start.clone()),
+            #[cfg(feature = "full")]
+            real_stores: warm_start.has_real_stores(),
+            ..Self::new(seed)
+        }
+    }
+
+    /// Runs each host only when something is due on it, which is faster. Tokio does not tell when its timers are due, so applications must do without
+    /// them: they wait by [`Network::clock`], and tests also by [`sleep`](crate::sleep) and [`timeout`](crate::timeout). A timer of `tokio::time` fails the run.
+    /// `tokio::spawn` and `tokio::time::Instant` work as ever.
+    ///
+    /// It changes nothing where the hosts speak real QUIC.
+    #[must_use]
+    pub const fn without_tokio_timers(mut self) -> Self {
+        self.has_tokio_timers = false;
+        self
     }
 
     /// Lets the nodes speak QUIC with each other as in production, with TLS and all, over the simulated
@@ -368,7 +398,9 @@ impl Simulation {
     /// The key of the host's node.
     #[must_use]
     pub fn secret_key(&self, name: &str) -> SecretKey {
-        SecretKey::from_bytes(Streams::new(self.seed).seed(&format!("key of {name}")))
+        let new = || SecretKey::from_bytes(Streams::new(self.seed).seed(&format!("key of {name}")));
+        let kept = self.warm_start.as_ref().and_then(|it| it.key_of(name));
+        kept.unwrap_or_else(new)
     }
 
     /// The id of the host's node.
@@ -391,6 +423,14 @@ impl Simulation {
     /// [`SimulationError`], with the report of what happened until then.
     pub fn run(&self) -> Result<Report, SimulationError> {
         self.run_recording(self.recorded.clone())
+    }
+
+    /// Runs the simulation, and keeps what it leaves on the hosts, for other simulations to [go on from](Self::from_warm_start).
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub fn run_to_warm_start(&self) -> Result<WarmStart, SimulationError> {
+        Running::start(self, self.recorded.clone())?.run_to_warm_start()
     }
 
     fn run_recording(&self, events: Range<u64>) -> Result<Report, SimulationError> {
@@ -476,6 +516,27 @@ impl Simulation {
             app,
         });
         self
+    }
+
+    /// Why it cannot run as it is set up.
+    pub(super) fn flaw(&self) -> Option<String> {
+        #[cfg(feature = "full")]
+        if let Some(warm_start) = &self.warm_start
+            && (self.over_quic || self.real_stores)
+            && !warm_start.has_real_stores()
+        {
+            let why = "real stores cannot read those of the warm start: make it `with_real_stores`";
+            return Some(why.to_owned());
+        }
+        let mut names = BTreeSet::new();
+        let name = &self
+            .hosts
+            .iter()
+            .find(|host| !names.insert(&host.name))?
+            .name;
+        Some(format!(
+            "two hosts are called {name:?}: give each a name of its own"
+        ))
     }
 
     pub(super) fn failed_to_set_up(&self, why: String) -> SimulationError {

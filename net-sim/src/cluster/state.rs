@@ -15,6 +15,7 @@ use super::operations::Operations;
 use super::places::Places;
 use super::points::Point;
 use super::present::Present;
+use super::processor::Processor;
 use super::stores::HostDisk;
 use super::wire::Wire;
 use crate::disk::SimDisk;
@@ -77,6 +78,7 @@ pub(super) struct HostState {
     pub(super) fenced: bool,
     pub(super) paused: bool,
     pub(super) waiting_for_resume: Vec<Waker>,
+    pub(super) processor: Processor,
     pub(super) clock: NodeClock,
     pub(super) disk: HostDisk,
     /// In packets, in all of its lives.
@@ -126,6 +128,7 @@ impl HostState {
             fenced: false,
             paused: false,
             waiting_for_resume: Vec::new(),
+            processor: Processor::default(),
             clock: NodeClock::new(),
             executor: None,
             awaited,

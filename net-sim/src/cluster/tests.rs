@@ -137,9 +137,10 @@ pub(super) fn swarm(seed: u64) -> Simulation {
         .faults_until(Duration::from_secs(20))
 }
 
-/// Runs what `build` makes over each transport there is.
-fn run_over_each(build: impl Fn() -> Simulation) {
+/// Runs what `build` makes over each transport there is, and on each executor.
+pub(super) fn run_over_each(build: impl Fn() -> Simulation) {
     build().run().unwrap();
+    build().without_tokio_timers().run().unwrap();
     #[cfg(feature = "full")]
     build().over_quic().run().unwrap();
 }
@@ -384,7 +385,7 @@ fn a_crashed_host_says_nothing_more_and_its_next_life_resets_its_connections() {
             })
     });
     // The destructor ran in each run, its task did not.
-    assert!((1..=2).contains(&told.load(Ordering::SeqCst)));
+    assert!((2..=3).contains(&told.load(Ordering::SeqCst)));
 }
 
 #[test]
@@ -631,6 +632,22 @@ fn seeds_differ_by_label_count_host_and_life() {
     seeds.sort_unstable();
     seeds.dedup();
     assert_eq!(seeds.len(), 9);
+}
+
+#[test]
+fn packets_that_are_changed_on_their_way_are_as_good_as_lost() {
+    run_over_each(|| {
+        let corrupting = |corrupt_ppm| LinkFaults {
+            corrupt_ppm,
+            ..LinkFaults::default()
+        };
+        echo_and_insist(1, 3).script(move |control| async move {
+            control.links(corrupting(1_000_000));
+            control.sleep(Duration::from_secs(20)).await;
+            assert!(!control.has_finished("b"));
+            control.links(corrupting(100_000));
+        })
+    });
 }
 
 #[test]

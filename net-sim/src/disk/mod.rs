@@ -337,6 +337,15 @@ impl SimDisk {
         state.files.get(name).map(|file| lock(file).seen().to_vec())
     }
 
+    /// The name of each file, and what it holds as the host sees it.
+    pub(crate) fn all_contents(&self) -> Vec<(String, Vec<u8>)> {
+        let state = self.lock();
+        let files = state.files.iter();
+        files
+            .map(|(name, file)| (name.clone(), lock(file).seen().to_vec()))
+            .collect()
+    }
+
     /// Puts a file there with these contents, durable, in place of what had the name.
     pub fn put(&self, name: &str, contents: Vec<u8>) {
         let file = Arc::new(Mutex::new(FileState::with(contents)));

@@ -99,6 +99,7 @@ impl FaultLayer {
             | Fault::Restart(_)
             | Fault::Pause(_)
             | Fault::Resume(_)
+            | Fault::SlowNode(..)
             | Fault::Drift(..)
             | Fault::Jump(..)
             | Fault::FailSync(_)

@@ -119,6 +119,9 @@ pub enum Fault {
     Pause(NodeIndex),
     /// The paused node goes on.
     Resume(NodeIndex),
+    /// Each piece of the node's work takes so long from now on, and the others wait for their turn; zero ends it. A piece is one run of a task, or one
+    /// input where machines run bare.
+    SlowNode(NodeIndex, Duration),
     /// The node's clocks run fast by parts per million from now on (slow where negative).
     Drift(NodeIndex, i32),
     /// The node's wall clock is set forward by microseconds (back where negative).
@@ -153,6 +156,7 @@ impl Fault {
             | Self::Restart(node)
             | Self::Pause(node)
             | Self::Resume(node)
+            | Self::SlowNode(node, _)
             | Self::Drift(node, _)
             | Self::Jump(node, _)
             | Self::FailSync(node)
@@ -210,6 +214,13 @@ impl Fault {
             Self::Restart(node) => format!("restart {}", name(*node)),
             Self::Pause(node) => format!("pause {}", name(*node)),
             Self::Resume(node) => format!("resume {}", name(*node)),
+            Self::SlowNode(node, Duration::ZERO) => format!("{} is fast again", name(*node)),
+            Self::SlowNode(node, cost) => {
+                format!(
+                    "slow {} down to {cost:?} for each piece of work",
+                    name(*node)
+                )
+            }
             Self::Drift(node, ppm) => format!("drift {} by {ppm} ppm", name(*node)),
             Self::Jump(node, micros) => format!("jump {} by {micros} us", name(*node)),
             Self::FailSync(node) => format!("fail the next sync of {}", name(*node)),
@@ -249,6 +260,7 @@ impl FaultEvent {
         match self.fault {
             Fault::Links(_) => self.at > SimTime::ZERO,
             Fault::SlowDisk(_, times) => times > 1,
+            Fault::SlowNode(_, cost) => !cost.is_zero(),
             Fault::Drift(_, ppm) => ppm != 0,
             Fault::Mend(..)
             | Fault::Repair(..)

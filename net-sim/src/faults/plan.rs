@@ -41,6 +41,8 @@ pub struct FaultPlan {
     pub blackouts: Option<Churn>,
     /// Pauses of one node.
     pub pauses: Option<Churn>,
+    /// Times in which one node is slow: each piece of its work takes 0.1 to 50 ms.
+    pub slow_nodes: Option<Churn>,
     /// Syncs of one node's disk that fail. A node that has asked for one is not to go on before the node was started again,
     /// which is not part of the plan. `lasts` is without meaning.
     pub failed_syncs: Option<Churn>,
@@ -56,7 +58,7 @@ pub struct FaultPlan {
     pub offset_max: Duration,
     /// Jumps of one node's wall clock; `lasts` is how far they go, either way.
     pub jumps: Option<Churn>,
-    /// The first so many nodes neither crash nor pause, and their disks are well, for example the one that others start from.
+    /// The first so many nodes neither crash nor pause nor slow down, and their disks are well, for example the one that others start from.
     pub spared: u32,
 }
 
@@ -66,7 +68,7 @@ const EVENTS_MAX: usize = 100_000;
 impl FaultPlan {
     /// Draws which classes of fault are on, each with a probability of its own, and how strong. One plan
     /// in eight has none. No plan has faults of disks, which [`add_disk_faults`](Self::add_disk_faults) draws, nor
-    /// blackouts.
+    /// [slow nodes](Self::add_slow_nodes), nor blackouts.
     #[must_use]
     pub fn swarm(rng: &mut ChaCha8Rng) -> Self {
         let mut plan = Self::default();
@@ -135,16 +137,15 @@ impl FaultPlan {
     /// Draws which faults disks have, each class with a probability of its own, and how strong: for nodes that keep
     /// something on theirs.
     pub fn add_disk_faults(&mut self, rng: &mut ChaCha8Rng) {
-        let mut churn = || {
-            chance(rng, 300_000).then(|| Churn {
-                every: between(rng, Duration::from_secs(2), Duration::from_secs(20)),
-                lasts: between(rng, Duration::from_millis(50), Duration::from_secs(10)),
-            })
-        };
-        self.failed_syncs = churn();
-        self.failed_writes = churn();
-        self.slow_disks = churn();
-        self.full_disks = churn();
+        self.failed_syncs = now_and_then(rng);
+        self.failed_writes = now_and_then(rng);
+        self.slow_disks = now_and_then(rng);
+        self.full_disks = now_and_then(rng);
+    }
+
+    /// Draws whether nodes are slow at times, as they are in three plans of ten, and how often and for how long.
+    pub fn add_slow_nodes(&mut self, rng: &mut ChaCha8Rng) {
+        self.slow_nodes = now_and_then(rng);
     }
 
     /// Draws what happens when, to `nodes` nodes, from the run's beginning to `until`. By then all that
@@ -203,6 +204,14 @@ impl FaultPlan {
                 let node = victim(rng);
                 (Fault::Pause(node), Some(Fault::Resume(node)))
             });
+            class("fault/slow node", &self.slow_nodes, &mut |rng, _| {
+                let node = victim(rng);
+                // Each order of magnitude is as likely as the other.
+                let base = [100, 1_000, 10_000][below(rng, 3) as usize];
+                let cost = Duration::from_micros(base * (1 + below(rng, 5)));
+                let end = Fault::SlowNode(node, Duration::ZERO);
+                (Fault::SlowNode(node, cost), Some(end))
+            });
             class("fault/sync", &self.failed_syncs, &mut |rng, _| {
                 (Fault::FailSync(victim(rng)), None)
             });
@@ -256,6 +265,14 @@ impl FaultPlan {
             events,
         }
     }
+}
+
+/// A class of fault that three plans of ten have, and that lasts up to 10 s.
+fn now_and_then(rng: &mut ChaCha8Rng) -> Option<Churn> {
+    chance(rng, 300_000).then(|| Churn {
+        every: between(rng, Duration::from_secs(2), Duration::from_secs(20)),
+        lasts: between(rng, Duration::from_millis(50), Duration::from_secs(10)),
+    })
 }
 
 /// Sets the clocks right at `until`, as far as the events have set them wrong. What a clock has gained or
@@ -413,10 +430,12 @@ mod tests {
                 ..swarm(seed)
             };
             plan.add_disk_faults(&mut Streams::new(seed).stream("disks"));
+            plan.add_slow_nodes(&mut Streams::new(seed).stream("slow nodes"));
             let schedule = plan.schedule(&Streams::new(seed), 7, MINUTE);
             assert!(schedule.events.is_sorted_by_key(|event| event.at));
             let (mut down, mut paused, mut offset, mut drift) = (0i32, 0i32, 0i64, 0i32);
             let (mut full, mut slow) = (0i32, BTreeSet::new());
+            let mut slow_nodes = BTreeSet::new();
             for event in &schedule.events {
                 assert!(event.at <= MINUTE);
                 match &event.fault {
@@ -431,13 +450,43 @@ mod tests {
                     Fault::Drift(NodeIndex(3), ppm) => drift = *ppm,
                     Fault::FillDisk(_) => full += 1,
                     Fault::FreeDisk(_) => full -= 1,
+                    Fault::SlowNode(node, Duration::ZERO) => assert!(slow_nodes.remove(node)),
+                    Fault::SlowNode(node, _) => assert!(slow_nodes.insert(*node)),
                     Fault::SlowDisk(node, 1) => drop(slow.remove(node)),
                     Fault::SlowDisk(node, _) => drop(slow.insert(*node)),
                     _ => {}
                 }
             }
             assert_eq!((down, paused, offset, drift), (0, 0, 0, 0));
-            assert_eq!((full, slow.len()), (0, 0));
+            assert_eq!((full, slow.len(), slow_nodes.len()), (0, 0, 0));
+        }
+    }
+
+    #[test]
+    fn each_class_of_a_plan_gives_its_fault_and_its_end() {
+        type Class = fn(&mut FaultPlan) -> &mut Option<Churn>;
+        let table: [(Class, [&str; 2]); 11] = [
+            (|it| &mut it.partitions, ["Partition", "EndPartition"]),
+            (|it| &mut it.one_way, ["Cut", "EndCut"]),
+            (|it| &mut it.flapping, ["Partition", "EndPartition"]),
+            (|it| &mut it.crashes, ["Crash", "Restart"]),
+            (|it| &mut it.pauses, ["Pause", "Resume"]),
+            (|it| &mut it.slow_nodes, ["SlowNode"; 2]),
+            (|it| &mut it.failed_syncs, ["FailSync"; 2]),
+            (|it| &mut it.failed_writes, ["FailWrite"; 2]),
+            (|it| &mut it.slow_disks, ["SlowDisk"; 2]),
+            (|it| &mut it.full_disks, ["FillDisk", "FreeDisk"]),
+            (|it| &mut it.jumps, ["Jump"; 2]),
+        ];
+        for (class, names) in table {
+            let mut plan = FaultPlan::default();
+            let (every, lasts) = (Duration::from_secs(3), Duration::from_secs(1));
+            *class(&mut plan) = Some(Churn { every, lasts });
+            let events = plan.schedule(&Streams::new(1), 5, MINUTE).events;
+            assert!(events.len() >= 10, "{names:?}");
+            for (event, name) in events.iter().zip(names.iter().cycle()) {
+                assert!(format!("{:?}", event.fault).starts_with(name), "{event}");
+            }
         }
     }
 

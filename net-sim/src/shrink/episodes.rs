@@ -1,5 +1,7 @@
 //! Faults that belong together, so that they are left out together.
 
+use std::time::Duration;
+
 use crate::faults::{Fault, FaultEvent};
 
 /// For each event, the place of the one with which its trouble began: a restart belongs to its crash.
@@ -30,6 +32,7 @@ fn ends(end: &Fault, begin: &Fault) -> bool {
     match (begin, end) {
         (Fault::Crash(node) | Fault::CrashAfter(node, _), Fault::Restart(same))
         | (Fault::Pause(node), Fault::Resume(same))
+        | (Fault::SlowNode(node, _), Fault::SlowNode(same, Duration::ZERO))
         | (Fault::SlowDisk(node, _), Fault::SlowDisk(same, 1))
         | (Fault::FillDisk(node), Fault::FreeDisk(same)) => node == same,
         (Fault::Cut(from, to), Fault::EndCut(same, same_to) | Fault::Mend(same, same_to))
@@ -59,6 +62,8 @@ mod tests {
             (Fault::EndPartition(vec![a], vec![b]), 1, 1),
             (Fault::Restart(b), 2, 0),
             (Fault::Restart(b), 6, 3),
+            (Fault::SlowNode(a, Duration::from_millis(1)), 7, 7),
+            (Fault::SlowNode(a, Duration::ZERO), 7, 7),
         ];
         let at = SimTime::ZERO;
         let events = table.clone().map(|(fault, ..)| FaultEvent { at, fault });

@@ -14,6 +14,7 @@ mod online;
 mod recovering;
 mod roles;
 mod schema;
+mod warm_start;
 
 use std::future::pending;
 

@@ -262,6 +262,7 @@ impl<P> Links<P> {
             Fault::Links(_)
             | Fault::Path(..)
             | Fault::CrashAfter(..)
+            | Fault::SlowNode(..)
             | Fault::Drift(..)
             | Fault::Jump(..)
             | Fault::FailSync(_)

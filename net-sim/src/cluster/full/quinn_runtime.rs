@@ -47,11 +47,8 @@ impl HostRuntime {
         reason = "this is where the tasks of a host are run"
     )]
     pub(super) fn spawn_task(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.executor.spawn(HostTask {
-            run: self.run.clone(),
-            life: self.life,
-            task,
-        });
+        self.executor
+            .spawn(HostTask::new(self.run.clone(), self.life, task));
     }
 }
 

@@ -87,7 +87,7 @@ pub(super) fn open(
 type Change = (Place, GroupId, Option<Write>);
 
 /// What is on the disk, and on its way there.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Kept {
     owner: Option<SecretKey>,
     network: Option<NetworkId>,

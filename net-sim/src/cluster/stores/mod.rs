@@ -14,7 +14,7 @@ use smalti_core::id::{NetworkId, SecretKey};
 use smalti_core::protocol::consensus::StorageError;
 use smalti_core::runtime::OpenStore;
 
-use self::images::Shared;
+use self::images::{Kept, Shared};
 use super::state::{Life, Run};
 use crate::disk::{Place, SimDisk};
 
@@ -24,6 +24,12 @@ pub(super) struct HostDisk {
     stores: BTreeMap<String, Shared>,
     /// Writes of stores that crashes have lost.
     lost: u64,
+}
+
+/// A copy of all that is on the disk of a host.
+pub(super) struct DiskImage {
+    files: Vec<(String, Vec<u8>)>,
+    stores: Vec<(String, Kept)>,
 }
 
 impl HostDisk {
@@ -53,6 +59,25 @@ impl HostDisk {
         for store in self.stores.values() {
             let draw = |bound| self.disk.draw_below(bound);
             self.lost += images::lock(store).crash(at, draw);
+        }
+    }
+
+    /// What is on it, once the host has crashed.
+    pub(super) fn image(&self) -> DiskImage {
+        let copy = |(name, store): (&String, &Shared)| (name.clone(), images::lock(store).clone());
+        DiskImage {
+            files: self.disk.all_contents(),
+            stores: self.stores.iter().map(copy).collect(),
+        }
+    }
+
+    /// Puts a copy of `image` on it.
+    pub(super) fn restore(&mut self, image: &DiskImage) {
+        for (name, contents) in &image.files {
+            self.disk.put(name, contents.clone());
+        }
+        for (directory, kept) in &image.stores {
+            *images::lock(&self.store(directory)) = kept.clone();
         }
     }
 

@@ -12,7 +12,7 @@ use smalti_core::protocol::consensus::{HardState, Runs, Storage, StorageError, T
 use smalti_core::runtime::{Clock, Runtime, run_blocking};
 use smalti_core::time::Instant;
 
-use crate::cluster::{AppResult, Cause, Simulation, SimulationError};
+use crate::cluster::{AppResult, Cause, Control, Simulation, SimulationError};
 
 /// What is written.
 fn write(boot: u64) -> Write {
@@ -182,27 +182,30 @@ async fn until(runtime: &dyn Clock, secs: u64) {
 }
 
 #[test]
-fn a_store_whose_sync_has_failed_is_closed_until_it_is_opened_again() {
-    run_over_each(|| {
-        Simulation::new(1)
-            .host_on_runtime("a", |runtime| async move {
-                let mut store = Store::open(&runtime).await?;
-                store.write(1).await?;
-                until(&*runtime, 2).await;
-                let failed = store.write(2).await;
-                assert!(matches!(failed, Err(StorageError::Disk { .. })));
-                assert_eq!(store.write(3).await, Err(StorageError::Closed));
-                drop(store);
-                let mut again = Store::open(&runtime).await?;
-                let found = again.last().await;
-                assert!([1, 2].contains(&found), "{found}");
-                Ok(again.write(3).await?)
-            })
-            .script(|control| async move {
-                control.sleep(Duration::from_secs(1)).await;
-                control.fail_sync("a");
-            })
-    });
+fn a_store_whose_sync_or_write_has_failed_is_closed_until_it_is_opened_again() {
+    let faults: [fn(&Control); 2] = [|it| it.fail_sync("a"), |it| it.fail_write("a")];
+    for fault in faults {
+        run_over_each(|| {
+            Simulation::new(1)
+                .host_on_runtime("a", |runtime| async move {
+                    let mut store = Store::open(&runtime).await?;
+                    store.write(1).await?;
+                    until(&*runtime, 2).await;
+                    let failed = store.write(2).await;
+                    assert!(matches!(failed, Err(StorageError::Disk { .. })));
+                    assert_eq!(store.write(3).await, Err(StorageError::Closed));
+                    drop(store);
+                    let mut again = Store::open(&runtime).await?;
+                    let found = again.last().await;
+                    assert!([1, 2].contains(&found), "{found}");
+                    Ok(again.write(3).await?)
+                })
+                .script(move |control| async move {
+                    control.sleep(Duration::from_secs(1)).await;
+                    fault(&control);
+                })
+        });
+    }
 }
 
 #[test]

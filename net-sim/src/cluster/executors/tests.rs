@@ -1,0 +1,252 @@
+//! All executors keep the same time and the same faults.
+
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "what an application may do is what is tested"
+)]
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, oneshot};
+
+use crate::cluster::tests::{nodes, run_over_each, swarm};
+use crate::{Cause, Simulation, sleep, timeout};
+
+const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// With tokio's timers, and without.
+fn both(build: impl Fn() -> Simulation) -> [Simulation; 2] {
+    [build(), build().without_tokio_timers()]
+}
+
+#[test]
+fn timers_keep_their_millisecond_and_all_clocks_agree() {
+    let build = || {
+        Simulation::new(1).host_on_runtime("a", |runtime| async move {
+            let (begun, mut passed) = (tokio::time::Instant::now(), Duration::ZERO);
+            for (micros, takes) in [(1, 1), (1_000, 1), (2_001, 3), (0, 0), (60_000_000, 60_000)] {
+                sleep(Duration::from_micros(micros)).await;
+                passed += millis(takes);
+                assert_eq!(begun.elapsed(), passed);
+                assert_eq!(u128::from(runtime.now().as_nanos()), passed.as_nanos());
+            }
+            assert_eq!(timeout(millis(3), sleep(millis(2))).await, Some(()));
+            assert_eq!(timeout(millis(3), sleep(millis(4))).await, None);
+            let made_before = timeout(millis(3), std::future::pending::<()>());
+            sleep(millis(2)).await;
+            made_before.await;
+            assert_eq!(begun.elapsed(), passed + millis(8));
+            Ok(())
+        })
+    };
+    for simulation in both(build) {
+        simulation.run().unwrap();
+    }
+}
+
+#[test]
+fn an_idle_host_runs_when_the_script_wakes_its_application_or_a_task_of_it() {
+    for is_task in [false, true] {
+        run_over_each(|| {
+            let news = Arc::new(Notify::new());
+            let told = news.clone();
+            Simulation::new(1)
+                .host_on_runtime("a", move |_| {
+                    let told = told.clone();
+                    let waits = async move { told.notified().await };
+                    async move {
+                        match is_task {
+                            true => tokio::spawn(waits).await?,
+                            false => waits.await,
+                        }
+                        Ok(())
+                    }
+                })
+                .script(move |control| {
+                    let news = news.clone();
+                    async move {
+                        control.sleep(millis(1_000)).await;
+                        assert!(!control.has_finished("a"));
+                        news.notify_one();
+                        let ends = || control.has_finished("a");
+                        control.eventually(millis(10), "a ends", ends).await;
+                    }
+                })
+        });
+    }
+}
+
+#[test]
+fn a_host_that_sleeps_for_no_time_again_and_again_is_named() {
+    let build = || {
+        Simulation::new(1).host_on_runtime("a", |_| async {
+            loop {
+                sleep(Duration::ZERO).await;
+            }
+        })
+    };
+    for simulation in both(build) {
+        let cause = simulation.run().unwrap_err().cause;
+        assert!(matches!(cause, Cause::Spins { .. }), "{cause}");
+    }
+}
+
+#[test]
+fn a_task_that_yields_goes_on_in_the_same_instant() {
+    let build = || {
+        Simulation::new(1).host_on_runtime("a", |runtime| async move {
+            let (done, is_done) = oneshot::channel();
+            tokio::spawn(async move {
+                for _ in 0..1_000 {
+                    tokio::task::yield_now().await;
+                }
+                done.send(())
+            });
+            is_done.await?;
+            assert_eq!(runtime.now().as_nanos(), 0);
+            Ok(())
+        })
+    };
+    for simulation in both(build) {
+        simulation.run().unwrap();
+    }
+}
+
+#[test]
+fn a_crash_ends_the_tasks_that_the_application_has_spawned() {
+    run_over_each(|| {
+        let held = Arc::new(());
+        let by_task = Arc::downgrade(&held);
+        Simulation::new(1)
+            .host_on_runtime("a", move |_| {
+                let held = by_task.upgrade();
+                tokio::spawn(async move {
+                    sleep(millis(10_000)).await;
+                    drop(held);
+                });
+                async { Ok(()) }
+            })
+            .script(move |control| {
+                let held = held.clone();
+                async move {
+                    control.sleep(millis(100)).await;
+                    let holders = Arc::strong_count(&held);
+                    control.crash("a");
+                    control.sleep(millis(10)).await;
+                    assert_eq!(Arc::strong_count(&held), holders - 1);
+                    control.restart("a");
+                }
+            })
+    });
+}
+
+#[test]
+fn runs_without_tokios_timers_come_through_faults_and_replay() {
+    nodes(1, 4).without_tokio_timers().run_twice().unwrap();
+    for seed in 100..130 {
+        swarm(seed).without_tokio_timers().run_twice().unwrap();
+    }
+}
+
+#[test]
+fn a_timer_of_tokios_fails_a_run_without_them_and_says_what_to_do() {
+    let simulation = Simulation::new(1).host_on_runtime("a", |_| async {
+        tokio::time::sleep(millis(1)).await;
+        Ok(())
+    });
+    let cause = simulation.without_tokio_timers().run().unwrap_err().cause;
+    assert!(
+        matches!(&cause, Cause::Panic { host: Some(host), message, .. }
+            if host == "a" && message.contains("`Network::clock`")),
+        "{cause}"
+    );
+}
+
+/// When ten tasks run, in milliseconds, which are all due after 100 on a host that is so slow.
+fn turns(cost: Duration, configure: fn(Simulation) -> Simulation) -> Vec<u64> {
+    let turns = Rc::new(RefCell::new(Vec::new()));
+    let noted = turns.clone();
+    let simulation = Simulation::new(1).host_on_runtime("a", move |runtime| {
+        let noted = noted.clone();
+        async move {
+            let ends = [(); 10].map(|()| {
+                let (clock, (ran, has_run)) = (runtime.clone(), oneshot::channel());
+                let task = async move {
+                    sleep(millis(100)).await;
+                    ran.send(clock.now().as_nanos() / 1_000_000).unwrap();
+                };
+                runtime.spawn("test", Box::pin(task));
+                has_run
+            });
+            for end in ends {
+                let at = end.await?;
+                noted.borrow_mut().push(at);
+            }
+            Ok(())
+        }
+    });
+    let report = configure(simulation).script(move |control| async move {
+        control.sleep(millis(50)).await;
+        control.slow_node("a", cost);
+    });
+    assert_eq!(report.run().unwrap().idle_faults().count(), 0);
+    let mut turns = turns.take();
+    turns.sort_unstable();
+    turns
+}
+
+#[test]
+fn tasks_of_a_slow_host_run_one_after_the_other() {
+    for configure in [std::convert::identity, Simulation::without_tokio_timers] {
+        assert_eq!(turns(Duration::ZERO, configure), [100; 10]);
+        let slow: Vec<u64> = (1..=10).map(|turn| 100 + turn * 7).collect();
+        assert_eq!(turns(millis(7), configure), slow);
+        // What is less than a millisecond adds up.
+        assert_eq!(
+            turns(Duration::from_micros(250), configure),
+            [100, 100, 100, 101, 101, 101, 101, 102, 102, 102]
+        );
+    }
+}
+
+#[test]
+fn a_host_is_slow_in_its_next_life_too_and_until_it_is_fast_again() {
+    run_over_each(|| {
+        let rounds = Rc::new(Cell::new(0));
+        let counted = rounds.clone();
+        Simulation::new(1)
+            .service("a", move |_| {
+                let rounds = counted.clone();
+                async move {
+                    loop {
+                        sleep(millis(10)).await;
+                        rounds.set(rounds.get() + 1);
+                    }
+                }
+            })
+            .script(move |control| {
+                let rounds = rounds.clone();
+                async move {
+                    let in_a_second = async || {
+                        control.sleep(millis(5_000)).await;
+                        rounds.set(0);
+                        control.sleep(millis(1_000)).await;
+                        rounds.get()
+                    };
+                    control.slow_node("a", millis(40));
+                    assert!((1..=20).contains(&in_a_second().await));
+                    control.crash("a");
+                    control.restart("a");
+                    assert!((1..=20).contains(&in_a_second().await));
+                    control.slow_node("a", Duration::ZERO);
+                    assert!((99..=101).contains(&in_a_second().await));
+                }
+            })
+    });
+}

@@ -1,0 +1,166 @@
+//! The timers of a host that does without tokio's.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+
+use crate::time::SimTime;
+
+/// Timers count whole milliseconds, as tokio's do.
+const TICK_NANOS: u64 = 1_000_000;
+
+thread_local! {
+    static ENTERED: RefCell<Option<Timers>> = const { RefCell::new(None) };
+}
+
+/// The timers of one life of a host. Clones are the same timers.
+#[derive(Clone, Default)]
+pub(super) struct Timers(Arc<Mutex<Queue>>);
+
+/// When a timer is due, and its number: those of one millisecond go off in the order in which they were made.
+type Key = (SimTime, u64);
+
+#[derive(Default)]
+struct Queue {
+    waiting: BTreeMap<Key, Waker>,
+    made: u64,
+}
+
+impl Timers {
+    /// Timers that are made on this thread belong to these, until the result is dropped.
+    pub(super) fn enter(&self) -> Entered {
+        Entered(ENTERED.replace(Some(self.clone())))
+    }
+
+    /// When the next timer is due, if that is before `end`.
+    pub(super) fn next_before(&self, end: SimTime) -> Option<SimTime> {
+        let queue = self.lock();
+        let ((due, _), _) = queue.waiting.first_key_value()?;
+        (*due < end).then_some(*due)
+    }
+
+    /// Wakes the tasks whose timers are due by `now`.
+    pub(super) fn set_off(&self, now: SimTime) {
+        // Not under the lock: a waker may do anything.
+        while let Some(waker) = self.take_due(now) {
+            waker.wake();
+        }
+    }
+
+    fn take_due(&self, now: SimTime) -> Option<Waker> {
+        let mut queue = self.lock();
+        let first = queue.waiting.first_entry()?;
+        (first.key().0 <= now).then(|| first.remove())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Holds the timers that were entered before.
+pub(super) struct Entered(Option<Timers>);
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        ENTERED.set(self.0.take());
+    }
+}
+
+/// One of a host's [`Timers`]. It wakes nobody once it is dropped.
+pub(super) struct Timer {
+    timers: Timers,
+    key: Key,
+}
+
+impl Timer {
+    /// A timer of the host that is running, not set yet. `None` where that host has tokio's.
+    pub(super) fn of_this_host() -> Option<Self> {
+        let timers = ENTERED.with_borrow(Clone::clone)?;
+        let number = {
+            let mut queue = timers.lock();
+            queue.made += 1;
+            queue.made
+        };
+        let key = (SimTime::NEVER, number);
+        Some(Self { timers, key })
+    }
+
+    /// Wakes this task at `at`, and not when it was set for before.
+    pub(super) fn set(&mut self, at: SimTime, task: &Waker) {
+        let (waiting, key) = (&mut self.timers.lock().waiting, (tick(at), self.key.1));
+        if key != self.key {
+            waiting.remove(&std::mem::replace(&mut self.key, key));
+        }
+        let known = waiting.entry(key).or_insert_with(|| task.clone());
+        known.clone_from(task);
+    }
+
+    /// Wakes the same task at `at` instead, unless it has gone off.
+    pub(super) fn move_to(&mut self, at: SimTime) {
+        let waiting = &mut self.timers.lock().waiting;
+        if let Some(task) = waiting.remove(&self.key) {
+            self.key.0 = tick(at);
+            waiting.insert(self.key, task);
+        }
+    }
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        let _task = self.timers.lock().waiting.remove(&self.key);
+    }
+}
+
+/// The first whole millisecond that is not before `at`.
+fn tick(at: SimTime) -> SimTime {
+    let nanos = at.as_nanos().checked_next_multiple_of(TICK_NANOS);
+    nanos.map_or(SimTime::NEVER, SimTime::from_nanos)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Wake;
+
+    use super::*;
+
+    /// A task that writes its name down when it is woken.
+    struct Task(char, Arc<Mutex<String>>);
+
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {
+            self.1.lock().unwrap().push(self.0);
+        }
+    }
+
+    fn at(micros: u64) -> SimTime {
+        SimTime::from_nanos(micros * 1_000)
+    }
+
+    #[test]
+    fn timers_go_off_once_at_the_millisecond_that_they_were_set_for_last() {
+        assert!(Timer::of_this_host().is_none());
+        let (timers, woken) = (Timers::default(), Arc::new(Mutex::new(String::new())));
+        let _entered = timers.enter();
+        let task = |name| Waker::from(Arc::new(Task(name, woken.clone())));
+        let [mut a, mut b, mut c, mut dropped] = [(); 4].map(|()| Timer::of_this_host().unwrap());
+        a.set(at(1_000), &task('x'));
+        a.set(at(2_900), &task('y'));
+        a.set(at(3_000), &task('a'));
+        b.set(at(2_001), &task('b'));
+        c.set(at(9_000), &task('c'));
+        c.move_to(at(1_500));
+        dropped.set(at(1_000), &task('z'));
+        drop(dropped);
+
+        assert_eq!(timers.next_before(at(2_000)), None);
+        assert_eq!(timers.next_before(at(2_001)), Some(at(2_000)));
+        timers.set_off(at(2_999));
+        assert_eq!(*woken.lock().unwrap(), "c");
+        c.move_to(at(1_000));
+        timers.set_off(at(3_000));
+        assert_eq!(*woken.lock().unwrap(), "cab");
+        assert_eq!(timers.next_before(SimTime::NEVER), None);
+    }
+}
