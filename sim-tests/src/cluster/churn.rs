@@ -67,6 +67,7 @@ impl Scenario for Churn {
             Findings::default(),
         );
         let simulation = Simulation::new(seed)
+            .without_tokio_timers()
             .faults(plan)
             .faults_until(TROUBLE)
             .duration(TROUBLE + agrees_within(&config) + STAYS * 2);

@@ -125,7 +125,9 @@ impl Scenario for Clocks {
             Findings::default(),
         );
         let limit = STARTS_WITHIN + WRONG_MAX + SET_WITHIN + DOWN_MAX + STAYS;
-        let simulation = Simulation::new(seed).duration(limit + config.announce_interval * 4);
+        let simulation = Simulation::new(seed)
+            .without_tokio_timers()
+            .duration(limit + config.announce_interval * 4);
         let simulation = catalogs.add_hosts(simulation, &config);
         let noted = findings.clone();
         let simulation = simulation.script(move |control| {

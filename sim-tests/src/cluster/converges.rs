@@ -51,6 +51,7 @@ impl Scenario for Converges {
             Findings::default(),
         );
         let mut simulation = Simulation::new(seed)
+            .without_tokio_timers()
             .faults(plan)
             .duration(CONVERGES_WITHIN + STAYS * 2);
         for host in 0..hosts {

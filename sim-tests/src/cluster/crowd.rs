@@ -91,7 +91,9 @@ impl Scenario for Crowd {
         let load = draw(&Streams::new(seed), size);
         let findings = Findings::default();
         let (done, dropped) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
-        let simulation = Simulation::new(seed).duration(size.limit * 2);
+        let simulation = Simulation::new(seed)
+            .without_tokio_timers()
+            .duration(size.limit * 2);
         // The last host has the one that takes nothing as well.
         let stopped = simulation.peer_id(&name(hosts));
         let counted = dropped.clone();

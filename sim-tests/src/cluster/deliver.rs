@@ -61,6 +61,7 @@ impl Scenario for Deliver {
         ];
         let (board, findings) = (Board::new(pace), Findings::default());
         let mut simulation = Simulation::new(seed)
+            .without_tokio_timers()
             .faults(plan)
             .faults_until(TROUBLE)
             .duration(TROUBLE + CALMS_DOWN + SUBSCRIBES_WITHIN + ARRIVES_WITHIN * 2);

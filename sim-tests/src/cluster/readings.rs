@@ -11,7 +11,7 @@ use smalti_core::id::{Incarnation, PeerId};
 use smalti_core::streams::ConsumerEvent;
 use smalti_core::watch;
 use smalti_core::{Consumer, Network, Producer};
-use smalti_sim::AppResult;
+use smalti_sim::{AppResult, sleep};
 
 use super::Findings;
 use super::gaps::{Gaps, Shown, unreceived};
@@ -123,7 +123,7 @@ impl Board {
             });
             producer.send(Reading { life, number }).await?;
             if number % 8 == 7 {
-                tokio::time::sleep(self.pace * 8).await;
+                sleep(self.pace * 8).await;
             }
         }
         self.change_sent(producer_id, |sent| sent.done = true);
@@ -141,7 +141,7 @@ impl Board {
         let mut consumer: Consumer<Reading> = network.streams().consume();
         let start = Received::default();
         self.state.borrow_mut().received.insert(local, start);
-        let mut show = tokio::time::interval(SHOW_EVERY);
+        let mut show = sleep(Duration::ZERO);
         let mut events = consumer.events();
         loop {
             tokio::select! {
@@ -161,7 +161,8 @@ impl Board {
                     self.take(local, meta.producer, reading, &findings)?;
                 }
                 // Neither an event nor a reading is there.
-                _ = show.tick() => {
+                () = &mut show => {
+                    show = sleep(SHOW_EVERY);
                     if let Some(received) = self.state.borrow_mut().received.get_mut(&local) {
                         received.producers = consumer.producers();
                         received.gaps.values_mut().for_each(Gaps::all_taken);

@@ -181,6 +181,7 @@ impl Scenario for Chaos {
             format!("{:?}", draw.setting),
         ];
         let mut simulation = Simulation::new(seed)
+            .without_tokio_timers()
             .faults(draw.plan.clone())
             .faults_until(TROUBLE)
             .duration(TROUBLE + CALMS_DOWN + SETTLES_WITHIN * 2);

@@ -14,8 +14,7 @@ use smalti_core::groups::{GroupEvent, Index, QueryError, Version};
 use smalti_core::watch;
 use smalti_sim::history::ClientId;
 use smalti_sim::rng::{below, between, chance};
-use smalti_sim::takes_place;
-use tokio::time::{sleep, timeout};
+use smalti_sim::{sleep, takes_place, timeout};
 
 use super::follower::Follower;
 use super::items::{End, Fate, Items};

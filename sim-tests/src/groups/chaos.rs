@@ -80,6 +80,9 @@ impl Scenario for Chaos {
         if plan.slow_disks.is_some() {
             findings.reach(rare::SLOW_DISK);
         }
+        if plan.slow_nodes.is_some() {
+            findings.reach(rare::SLOW_NODE);
+        }
         // Settings that may lose writes are drawn too, and generations are judged one by one.
         let mut simulation = troubled(seed, hosts, setting, TROUBLE, |_| Ok(()), &findings)
             .faults(plan)
@@ -155,6 +158,7 @@ fn draw_plan(streams: &Streams, storage: Storage) -> FaultPlan {
             lasts: between(rng, Duration::from_millis(100), Duration::from_secs(12)),
         });
     }
+    plan.add_slow_nodes(&mut streams.stream("slow nodes"));
     if storage == Storage::Durable {
         plan.add_disk_faults(&mut streams.stream("disks"));
     }

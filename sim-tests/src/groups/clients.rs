@@ -20,8 +20,8 @@ use smalti_core::{Network, SecretKey, Strong, Weak};
 use smalti_sim::history::ClientId;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;
-use smalti_sim::{AppResult, takes_place};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use smalti_sim::{AppResult, sleep, takes_place, timeout};
+use tokio::time::Instant;
 
 use super::generations::Parting;
 use super::rare;
@@ -442,7 +442,7 @@ impl Listener {
 
 async fn due(at: Option<Instant>) {
     match at {
-        Some(at) => sleep_until(at).await,
+        Some(at) => sleep(at - Instant::now()).await,
         None => std::future::pending().await,
     }
 }

@@ -12,8 +12,8 @@ use smalti_core::groups::{
 use smalti_core::{Network, PeerId, UniqueId, unique_id};
 use smalti_sim::faults::{FaultPlan, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below};
-use smalti_sim::{AppResult, Control, Simulation};
-use tokio::time::{Instant, sleep};
+use smalti_sim::{AppResult, Control, Simulation, sleep};
+use tokio::time::Instant;
 
 use crate::cluster::{Findings, name, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
@@ -99,6 +99,7 @@ impl Scenario for Late {
             ..LinkFaults::default()
         };
         let mut simulation = Simulation::new(seed)
+            .without_tokio_timers()
             .faults(FaultPlan {
                 links,
                 ..FaultPlan::default()

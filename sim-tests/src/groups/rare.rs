@@ -10,6 +10,7 @@ pub(super) const TICKETS: &str = "members had to have tickets, which expired";
 pub(super) const MAJORITY_DOWN: &str = "a majority of the hosts was down at one time";
 pub(super) const WRITES_LOST: &str = "a crash lost writes";
 pub(super) const SLOW_DISK: &str = "disks were slow at times";
+pub(super) const SLOW_NODE: &str = "nodes were slow at times";
 pub(super) const WRITE_FAILED: &str = "a group stopped on a host whose disk had failed a write";
 pub(super) const SYNC_FAILED: &str =
     "a group stopped on a host whose disk had failed to make writes durable";
@@ -42,6 +43,7 @@ pub(super) const ALL: &[&str] = &[
     MAJORITY_DOWN,
     WRITES_LOST,
     SLOW_DISK,
+    SLOW_NODE,
     WRITE_FAILED,
     SYNC_FAILED,
     DISK_FULL,

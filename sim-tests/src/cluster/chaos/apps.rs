@@ -11,9 +11,9 @@ use smalti_core::streams::{Consumer, ConsumerEvent, Criteria, Meta, Producer, Su
 use smalti_core::watch;
 use smalti_core::wire::CloseCode;
 use smalti_core::{Network, PeerId};
-use smalti_sim::AppResult;
 use smalti_sim::rng::{Streams, between, chance};
-use tokio::time::{Instant, sleep, timeout_at};
+use smalti_sim::{AppResult, sleep, timeout};
+use tokio::time::Instant;
 
 use super::Mode;
 use super::board::{
@@ -109,7 +109,7 @@ impl Application {
                     life,
                     number,
                     kind: number % KINDS,
-                    rest: vec![number as u8; setup.len],
+                    rest: vec![number as u8; setup.len].into(),
                 };
                 producer
                     .send(reading)
@@ -171,7 +171,7 @@ impl Application {
         let phase = self.board.phase();
         let mut edges = Edges::new(&consumer.when());
         let mut events = consumer.events();
-        let mut show = tokio::time::interval(SHOW_EVERY);
+        let mut show = sleep(Duration::ZERO);
         let mut waited = false;
         loop {
             tokio::select! {
@@ -204,7 +204,8 @@ impl Application {
                     }
                 }
                 // Neither an event nor a reading is there.
-                _ = show.tick() => {
+                () = &mut show => {
+                    show = sleep(SHOW_EVERY);
                     if edges.seen() > 2 {
                         self.board.findings.reach(EDGES);
                     }
@@ -250,7 +251,7 @@ impl Application {
 /// Waits until it is time to go; for ever where nobody goes any more.
 async fn until(phase: &mut watch::Receiver<Phase>, ends: Instant) {
     let staying = phase.wait_for(|phase| *phase != Phase::Changing);
-    if timeout_at(ends, staying).await.is_ok() {
+    if timeout(ends - Instant::now(), staying).await.is_some() {
         std::future::pending::<()>().await;
     }
 }

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_core::id::{Incarnation, PeerId};
 use smalti_core::protocol::streams::segment::SEGMENT_LEN;
@@ -43,7 +44,7 @@ pub(super) struct Reading {
     pub(super) number: u64,
     /// The number, by what consumers may choose.
     pub(super) kind: u64,
-    pub(super) rest: Vec<u8>,
+    pub(super) rest: Bytes,
 }
 
 /// How far a run is.

@@ -125,6 +125,7 @@ impl Scenario for StreamsChaos {
         let findings = Findings::default();
         let board = Board::new(setup.clone(), findings.clone());
         let mut simulation = Simulation::new(seed)
+            .without_tokio_timers()
             .faults(plan)
             .faults_until(TROUBLE)
             .duration(TROUBLE + CALMS_DOWN + SETTLES_WITHIN + ARRIVES_WITHIN * 2);
