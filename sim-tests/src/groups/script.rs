@@ -33,15 +33,13 @@ pub(super) fn members(seed: u64, hosts: u32, storage: Storage, clients: &Clients
         Storage::Durable => builder.with_data_dir("data"),
         Storage::InMemory => builder,
     };
-    (0..hosts as usize).fold(
-        Simulation::new(seed).without_tokio_timers(),
-        |simulation, host| {
-            let clients = clients.clone();
-            simulation.service_that_starts(&name(host), configure, move |network| {
-                clients.clone().live(host, network)
-            })
-        },
-    )
+    let simulation = Simulation::new(seed).without_tokio_timers();
+    (0..hosts as usize).fold(simulation, |simulation, host| {
+        let clients = clients.clone();
+        simulation.service_that_starts(&name(host), configure, move |network| {
+            clients.clone().live(host, network)
+        })
+    })
 }
 
 /// A group that works for the time `trouble`, and then has to settle and to pass `check`. The caller adds the faults.

@@ -1,4 +1,6 @@
-//! Hosts, faults and failures, with applications on the bare runtime and on nodes.
+//! Hosts, faults and failures, with applications on the bare runtime.
+
+mod nodes;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -7,7 +9,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use smalti_core::Network;
 use smalti_core::id::SecretKey;
 use smalti_core::runtime::{
     Alpn, Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig, Runtime,
@@ -15,6 +16,7 @@ use smalti_core::runtime::{
 use smalti_core::time::Instant;
 use smalti_core::wire::CloseCode;
 
+pub(super) use self::nodes::nodes;
 use super::places::first_address_of;
 use super::*;
 use crate::NodeIndex;
@@ -534,7 +536,7 @@ fn a_panic_in_a_task_of_the_application_fails_its_run_and_no_other() {
         } => {
             assert_eq!(host.as_deref(), Some("b"));
             assert_eq!(message, "seed 1 is unlucky");
-            assert!(location.contains("tests.rs"), "{location}");
+            assert!(location.contains(file!()), "{location}");
         }
         cause => panic!("{cause}"),
     }
@@ -674,129 +676,4 @@ fn a_slow_path_is_slow() {
         })
         .run()
         .unwrap();
-}
-
-// ---------------------------------------------------------------------- whole nodes
-
-async fn sees(network: Network, others: usize) -> AppResult {
-    let mut catalog = network.discovery().catalog_watch();
-    catalog
-        .wait_for(|catalog| catalog.peers_count() == others)
-        .await?;
-    Ok(())
-}
-
-pub(super) fn nodes(seed: u64, count: usize) -> Simulation {
-    (0..count).fold(Simulation::new(seed), |simulation, number| {
-        simulation.host(&format!("node-{number}"), move |network| {
-            sees(network, count - 1)
-        })
-    })
-}
-
-#[test]
-fn nodes_find_each_other_the_same_way_each_time() {
-    let report = nodes(1, 4).run_twice().unwrap();
-    assert!(
-        report.time < crate::time::SimTime::from(Duration::from_secs(5)),
-        "{}",
-        report.time
-    );
-}
-
-#[test]
-fn nodes_find_each_other_again_after_whatever_went_wrong() {
-    for seed in 0..12 {
-        let plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
-        let simulation = (0..4)
-            .fold(Simulation::new(seed), |simulation, number| {
-                simulation.service(&format!("node-{number}"), |network| sees(network, 3))
-            })
-            .faults(FaultPlan { spared: 1, ..plan })
-            .faults_until(Duration::from_secs(30))
-            .script(|control| async move {
-                control.sleep(Duration::from_secs(31)).await;
-                for number in 0..4 {
-                    let name = format!("node-{number}");
-                    control.wait_until(|| control.has_finished(&name)).await;
-                }
-            });
-        if let Err(error) = simulation.run() {
-            panic!("{error}");
-        }
-    }
-}
-
-#[test]
-#[expect(clippy::disallowed_types, reason = "an application may do so")]
-fn a_host_that_lets_no_time_pass_is_named() {
-    let simulation = Simulation::new(9)
-        .service("idle", |_| std::future::pending())
-        .host("busy", |_| async {
-            let begun = tokio::time::Instant::now();
-            while begun.elapsed() < Duration::from_millis(100) {
-                tokio::task::yield_now().await;
-            }
-            Ok(())
-        });
-    let cause = simulation.run().unwrap_err().cause;
-    assert!(
-        matches!(&cause, Cause::Spins { host } if host == "busy"),
-        "{cause}"
-    );
-}
-
-#[test]
-fn rare_things_happen_in_some_runs_by_the_seed_and_nowhere_else() {
-    assert!((0..1_000).all(|_| !smalti_core::buggify("a small batch")));
-    let happened = |seed| {
-        let simulation = Simulation::new(seed).host("a", |_| async {
-            let _: Vec<bool> = (0..100)
-                .map(|_| smalti_core::buggify("a small batch"))
-                .collect();
-            Ok(())
-        });
-        let report = simulation.run_twice().unwrap();
-        let texts = report.operations.iter().map(|it| &*it.text);
-        assert!(texts.clone().all(|text| text == "buggify: a small batch"));
-        texts.count()
-    };
-    let live: Vec<usize> = (0..40).map(happened).filter(|count| *count > 0).collect();
-    assert!((4..=18).contains(&live.len()), "{live:?}");
-    assert!(
-        live.iter().all(|count| (10..=45).contains(count)),
-        "{live:?}"
-    );
-}
-
-#[test]
-fn a_report_says_what_each_fault_has_done() {
-    let simulation = Simulation::new(5)
-        .service("a", |_| std::future::pending())
-        .service("b", |_| std::future::pending())
-        .script(|control| async move {
-            control.sleep(Duration::from_secs(5)).await;
-            control.partition("a", "b");
-            control.sleep(Duration::from_secs(5)).await;
-            control.repair_all();
-            control.pause("a");
-            control.sleep(Duration::from_secs(5)).await;
-            control.resume("a");
-            control.fill_disk("a");
-            control.crash("b");
-            control.sleep(Duration::from_secs(1)).await;
-            control.crash("b");
-            control.partition("a", "b");
-            control.sleep(Duration::from_millis(1)).await;
-        });
-    let report = simulation.run().unwrap();
-    let idle: Vec<String> = report
-        .idle_faults()
-        .map(|it| it.fault.to_string())
-        .collect();
-    // Nothing is kept on a disk, a host that is down does not crash, and the second partition comes too late.
-    assert_eq!(
-        idle,
-        ["fill the disk of n0", "crash n1", "partition n0 | n1"]
-    );
 }
