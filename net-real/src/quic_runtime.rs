@@ -1,14 +1,13 @@
 //! The runtime of production: QUIC, the machine's clocks and randomness, and tokio's tasks.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
+use std::{fmt, io};
 
 use futures_util::FutureExt;
 use quinn::{AsyncTimer, AsyncUdpSocket};

@@ -42,8 +42,9 @@ impl Random for SecretKey {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use smalti_core::id::NetworkId;
+
+    use super::*;
 
     #[test]
     fn no_two_random_values_are_alike() {

@@ -68,9 +68,7 @@ pub use cluster::{
     SimulationError, WarmStart, sleep, takes_place, timeout,
 };
 pub use coverage::{Coverage, reached};
-
 pub use seeds::{ParseSeedsError, Seeds};
-
 use serde::{Deserialize, Serialize};
 
 /// A node of a simulated network, by the order in which the nodes were added.

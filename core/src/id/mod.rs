@@ -15,11 +15,10 @@ use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 use std::marker::PhantomData;
 
-use rand::Rng;
-
 pub use hex::ParseIdError;
 pub use incarnation::Incarnation;
 pub use keys::{InvalidSignature, PeerId, SecretKey, Signature};
+use rand::Rng;
 pub use remembered::remember_signatures;
 
 /// The order of two ids, which is that of their bytes. Ids are the keys of most maps, and two numbers compare faster than `memcmp` is called.

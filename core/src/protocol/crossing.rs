@@ -1,7 +1,6 @@
 //! Which of several connections, or links, to one peer is used.
 
-use crate::id::Incarnation;
-use crate::id::PeerId;
+use crate::id::{Incarnation, PeerId};
 use crate::runtime::Side;
 
 /// What decides between two connections, or two links.

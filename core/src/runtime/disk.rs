@@ -1,8 +1,7 @@
 //! Files, for what must outlive the process.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
 /// The node's data directory: named files, and nothing below it.
 ///

@@ -21,14 +21,12 @@ pub use disk::{Disk, DiskFile};
 pub(crate) use nearby::Both;
 pub use nearby::{DirectoryKeys, Nearby, Presence};
 pub use stores::{OpenStore, Stores};
+use tokio::sync::oneshot;
 pub use transport::{
     Alpn, BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
     RecvStream, SendDatagramError, SendStream, Side, StreamError,
 };
-
 pub use ways::{Route, Way, Ways, is_made_up, made_up_address};
-
-use tokio::sync::oneshot;
 
 use crate::node::metrics::Metrics;
 use crate::protocol::discovery::HostAddr;

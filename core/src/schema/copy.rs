@@ -7,11 +7,10 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use bytes::BytesMut;
-use serde::Deserialize;
-use serde::Serialize;
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
+use serde::{Deserialize, Serialize};
 
 use super::shape::{Body, Primitive, Schema, Shape};
 use crate::wire::{self, DecodeError, Values};

@@ -34,15 +34,6 @@ mod seen;
 mod tests;
 
 // All that the kit takes of consensus.
-use crate::protocol::consensus::{
-    AppendOutcome, ApplyContext, Config, Configuration, CreationRule, Discarded, Entry, Envelope,
-    FrozenState, Generation, HardState, Index, Manifest, Member, Message, Outcome, Payload, Phase,
-    Position, Recovered, Recovery, Relay, RestoreError, Role, Seal, StateMachine, Status, Term,
-    Version, Vote, Weight, Write,
-};
-use crate::protocol::group::GroupMachine;
-use crate::protocol::raft::StoreImage;
-
 pub use agreed::Agreed;
 pub use calls::Floor;
 pub use image::Image;
@@ -52,6 +43,15 @@ pub use merging::Merging;
 pub use record::{Effect, Recorded};
 pub use registers::{Command, CommandId, FrozenRegisters, Operation, Registers, Rules, value_of};
 pub use seen::{Seen, is_in_order};
+
+use crate::protocol::consensus::{
+    AppendOutcome, ApplyContext, Config, Configuration, CreationRule, Discarded, Entry, Envelope,
+    FrozenState, Generation, HardState, Index, Manifest, Member, Message, Outcome, Payload, Phase,
+    Position, Recovered, Recovery, Relay, RestoreError, Role, Seal, StateMachine, Status, Term,
+    Version, Vote, Weight, Write,
+};
+use crate::protocol::group::GroupMachine;
+use crate::protocol::raft::StoreImage;
 
 /// The default configuration, for members that are driven without a [decider](crate::protocol::creation): whoever is there
 /// creates the group.

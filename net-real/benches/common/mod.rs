@@ -7,11 +7,10 @@ mod processor;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use tokio::runtime::Runtime;
-use tokio::task::JoinHandle;
-
 use connected::Connected;
 pub(crate) use processor::processor_time;
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
 
 /// Calls of which a median is made.
 pub(crate) const CALLS: usize = 2_000;

@@ -38,13 +38,12 @@ mod rows;
 
 use std::sync::Arc;
 
+pub use os_disk::OsDisk;
+pub use redb_storage::RedbStorage;
 use smalti_core::id::{NetworkId, SecretKey};
 use smalti_core::protocol::consensus::StorageError;
 
 use crate::runtime::{Disk, OpenStore};
-
-pub use os_disk::OsDisk;
-pub use redb_storage::RedbStorage;
 
 /// Opens the store in the data directory that `disk` is, for a node of `network`; makes it where there is none.
 ///

@@ -1,9 +1,8 @@
 //! The durable store: writes are collected as steps, and one commit makes durable all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use redb::ReadableTable;
 use smalti_core::Bytes;

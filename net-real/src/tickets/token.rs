@@ -317,8 +317,9 @@ impl<'de> Visitor<'de> for Unique {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use smalti_core::time::Duration;
+
+    use super::*;
 
     fn token(header: &str, claims: &str) -> String {
         let [header, claims] = [header, claims].map(|json| URL_SAFE_NO_PAD.encode(json));

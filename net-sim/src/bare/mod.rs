@@ -62,10 +62,9 @@ mod queue;
 mod tests;
 mod world;
 
-use smalti_core::protocol::Machine;
-
 pub use context::{Context, Datagrams};
 pub use links::{LinkClosed, LinkConfig, LinkEvent, LinkId, LinkInput, Links};
+use smalti_core::protocol::Machine;
 pub use world::World;
 
 use crate::NodeIndex;

@@ -3,12 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
-use crate::trace::Trace;
-
 use super::arguments::RunArguments;
 use super::workers::{Order, for_each_seed, run_seed};
-use super::{Campaign, Misuse};
-use super::{Options, Scenario};
+use super::{Campaign, Misuse, Options, Scenario};
+use crate::trace::Trace;
 
 /// Runs all seeds, and then all of them again in another order. `true` where no seed failed and all
 /// traces were the same.

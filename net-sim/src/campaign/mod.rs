@@ -47,10 +47,9 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
+pub use self::arguments::Command;
 use self::arguments::Shape;
 use self::output::WhileRead;
-
-pub use self::arguments::Command;
 pub use self::panics::catch;
 pub use self::progress::Progress;
 pub use self::scenario::{Nodes, Options, Outcome, Scenario};

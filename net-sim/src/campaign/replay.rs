@@ -2,14 +2,12 @@
 
 use std::io::{self, Write};
 
-use crate::cluster::log_to_stderr;
-use crate::names::Names;
-
-use super::Misuse;
 use super::arguments::ReplayArguments;
 use super::schedule::Schedule;
 use super::workers::run_seed;
-use super::{Options, Outcome, Scenario};
+use super::{Misuse, Options, Outcome, Scenario};
+use crate::cluster::log_to_stderr;
+use crate::names::Names;
 
 /// Runs one seed of one scenario. `true` where it did not fail.
 pub(super) fn replay(

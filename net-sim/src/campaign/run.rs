@@ -8,8 +8,7 @@ use std::time::Duration;
 use super::arguments::{RunArguments, Shape};
 use super::progress::Progress;
 use super::workers::{Finished, Order, for_each_seed, run_seed};
-use super::{Campaign, Misuse};
-use super::{Outcome, Scenario};
+use super::{Campaign, Misuse, Outcome, Scenario};
 use crate::Coverage;
 use crate::interrupt::{LastWords, Results, lock};
 

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use crate::cluster::OperationId;
-use crate::faults::FaultSchedule;
 use serde::{Deserialize, Serialize};
 
-use super::Misuse;
 use super::arguments::Shape;
-use super::{Options, Scenario};
+use super::{Misuse, Options, Scenario};
+use crate::cluster::OperationId;
+use crate::faults::FaultSchedule;
 
 /// All that a run is a function of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,16 +5,14 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::arguments::ShrinkArguments;
+use super::schedule::Schedule;
+use super::workers::run_seed;
+use super::{Campaign, Misuse, Options, Scenario};
 use crate::cluster::OperationId;
 use crate::faults::FaultSchedule;
 use crate::reduced::Reduced;
 use crate::shrink::{Failed, Runner, kind_of, search};
-
-use super::arguments::ShrinkArguments;
-use super::schedule::Schedule;
-use super::workers::run_seed;
-use super::{Campaign, Misuse};
-use super::{Options, Scenario};
 
 /// Makes the failure of one seed smaller. `false`, as it has failed.
 pub(super) fn shrink(
@@ -197,13 +195,12 @@ impl Runner for Runs<'_> {
 mod tests {
     use std::ffi::OsString;
 
+    use super::super::{Nodes, Outcome, answer};
+    use super::*;
     use crate::NodeIndex;
     use crate::faults::{Churn, Fault, FaultEvent, FaultPlan};
     use crate::rng::Streams;
     use crate::time::SimTime;
-
-    use super::super::{Nodes, Outcome, answer};
-    use super::*;
 
     /// Fails where a crash of `n1` comes before a pause of `n2`, and three of the operations take place. The faults
     /// are drawn.

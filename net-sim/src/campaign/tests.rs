@@ -3,14 +3,11 @@ use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::Coverage;
-use crate::NodeIndex;
+use super::arguments::Shape;
+use super::{Campaign, Nodes, Options, Outcome, Scenario, answer};
 use crate::time::SimTime;
 use crate::trace::{EventKind, Trace};
-
-use super::arguments::Shape;
-use super::{Campaign, answer};
-use super::{Nodes, Options, Outcome, Scenario};
+use crate::{Coverage, NodeIndex};
 
 /// Fails as the seed says, in one way or another.
 struct Brittle;

@@ -7,8 +7,7 @@ use super::LOG;
 use crate::cluster::quietly;
 use crate::reduced::{self, Reduced, smallest};
 use crate::stopwatch::Stopwatch;
-use crate::timeline;
-use crate::{Report, Simulation, SimulationError};
+use crate::{Report, Simulation, SimulationError, timeline};
 
 /// For so long it is looked for what a failure does not need.
 const SHRINKING: Duration = Duration::from_secs(20);

@@ -25,11 +25,9 @@ use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 
-pub use self::mount::Mount;
-
-pub(crate) use self::file::Place;
-
 use self::file::FileState;
+pub(crate) use self::file::Place;
+pub use self::mount::Mount;
 use crate::rng::{self, Streams};
 
 /// What goes wrong on a disk, and how slow it is.

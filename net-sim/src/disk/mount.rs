@@ -1,9 +1,8 @@
 //! A disk as one life of its host sees it.
 
 use std::collections::btree_map::Entry;
-use std::fmt;
-use std::io;
 use std::sync::{Arc, Mutex};
+use std::{fmt, io};
 
 use smalti_core::runtime::{Disk, DiskFile};
 

@@ -11,10 +11,9 @@ mod plan;
 use std::fmt;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 pub use layer::{Copies, FaultLayer, Transmission};
 pub use plan::{Churn, FaultPlan};
+use serde::{Deserialize, Serialize};
 
 use crate::NodeIndex;
 use crate::time::SimTime;

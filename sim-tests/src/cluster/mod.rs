@@ -10,17 +10,16 @@ mod deliver;
 mod gaps;
 mod readings;
 
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
 pub use chaos::StreamsChaos;
 pub use churn::Churn;
 pub use clocks::Clocks;
 pub use converges::Converges;
 pub use crowd::Crowd;
 pub use deliver::Deliver;
-
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::time::Duration;
-
 use smalti_core::discovery::Config;
 use smalti_sim::Simulation;
 use smalti_sim::campaign::run_simulation;

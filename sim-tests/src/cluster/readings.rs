@@ -9,8 +9,7 @@ use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
 use smalti_core::id::{Incarnation, PeerId};
 use smalti_core::streams::ConsumerEvent;
-use smalti_core::watch;
-use smalti_core::{Consumer, Network, Producer};
+use smalti_core::{Consumer, Network, Producer, watch};
 use smalti_sim::{AppResult, sleep};
 
 use super::Findings;

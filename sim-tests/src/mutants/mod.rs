@@ -11,12 +11,11 @@ mod launch;
 use std::num::{NonZeroU64, NonZeroUsize};
 
 use clap::Args;
-use smalti_sim::campaign::Misuse;
-
 #[cfg(smalti_mutants)]
 pub use hunt::mutants;
 #[cfg(not(smalti_mutants))]
 pub use launch::mutants;
+use smalti_sim::campaign::Misuse;
 
 /// What is asked of the command.
 #[derive(Clone, Debug, Args)]

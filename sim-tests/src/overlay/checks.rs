@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use smalti_core::protocol::discovery::Catalog;
 use smalti_sim::NodeIndex;
+use smalti_sim::campaign::catch;
 use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::time::SimTime;
 
@@ -12,7 +13,6 @@ use super::membership::Members;
 use super::network::Overlay;
 use super::rare;
 use crate::Outcome;
-use smalti_sim::campaign::catch;
 
 /// Runs `scenario` in `world` and gathers what came of it, also where it panics.
 pub(super) fn observe(

@@ -8,18 +8,16 @@ use smalti_core::protocol::discovery::{
 };
 use smalti_core::time::WallTime;
 use smalti_core::unique_id;
-use smalti_sim::NodeIndex;
 use smalti_sim::bare::{Context, Environment, LinkEvent, World};
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
-use smalti_sim::trace;
+use smalti_sim::{NodeIndex, trace};
 
-use super::bytes;
 use super::gossip::Gossip;
 use super::membership::Members;
-use super::rare;
 use super::sessions::Sessions;
 use super::watch::{Meter, Shown};
+use super::{bytes, rare};
 use crate::Coverage;
 
 /// What the environment works with.

@@ -10,9 +10,8 @@ use smalti_core::wire::FRAME_HEADER_LEN;
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 
-use super::bytes;
 use super::membership::Members;
-use super::rare;
+use super::{bytes, rare};
 use crate::Coverage;
 
 /// What each node has been told of the others, in its present life. Nobody who was given up may be

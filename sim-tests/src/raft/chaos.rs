@@ -4,18 +4,16 @@
 
 use rand::Rng;
 use smalti_sim::bare::World;
+use smalti_sim::campaign::catch;
 use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
 use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;
 
 use super::cluster::{Cluster, Group, Scheduled};
-use super::history;
 use super::plan::{MEMBERS_MAX, Plan};
-use super::rare;
 use super::settle::{heal, settled};
-use super::sparse;
+use super::{history, rare, sparse};
 use crate::{Nodes, Options, Outcome, Scenario};
-use smalti_sim::campaign::catch;
 
 /// In one run of so many the history is judged in two ways.
 const THOROUGHLY_EVERY: u64 = 32;

@@ -19,17 +19,14 @@ use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};
 
 use super::clients::{Call, Clients, End, Workload};
-use super::digests;
 use super::disk::{Disk, Progress};
 use super::driven::Driven;
 use super::formers::Formers;
 use super::network::{BondRules, Bonding, Network, Parcel};
-use super::peers;
-use super::rare;
 use super::recoveries::{self, Successors, Words};
 use super::rollbacks::Stores;
-use super::settings;
 use super::watch::{Watch, Watched};
+use super::{digests, peers, rare, settings};
 use crate::Coverage;
 
 /// What the environment works with.

@@ -234,8 +234,7 @@ impl Machine for Driven {
 mod tests {
     use smalti_core::id::GroupId;
     use smalti_core::protocol::consensus::{Identity, LeadershipPreference};
-    use smalti_core::testing::Rules;
-    use smalti_core::testing::without_decider;
+    use smalti_core::testing::{Rules, without_decider};
     use smalti_core::unique_id;
     use smalti_sim::NodeIndex;
     use smalti_sim::rng::Streams;

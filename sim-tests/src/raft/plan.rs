@@ -14,9 +14,8 @@ use super::clients::Workload;
 use super::cluster::Setup;
 use super::network::{BondRules, Carriage};
 use super::rollbacks::Rollbacks;
-use super::settings;
-use super::sparse;
 use super::trials::{self, Beginning, Trials};
+use super::{settings, sparse};
 use crate::Options;
 
 /// Members at most, with those beyond the voters.

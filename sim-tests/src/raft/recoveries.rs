@@ -11,9 +11,8 @@ use smalti_core::testing::{Command, CommandId, Ledger, Recorded as _, Registers,
 use smalti_sim::NodeIndex;
 
 use super::disk::Disk;
-use super::peers;
-use super::rare;
 use super::watch::Watch;
+use super::{peers, rare};
 use crate::Coverage;
 
 /// Where a generation comes from.

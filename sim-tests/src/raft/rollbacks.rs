@@ -16,8 +16,7 @@ use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;
 
 use super::cluster::{Cluster, Ctx, Scheduled};
-use super::peers;
-use super::rare;
+use super::{peers, rare};
 
 /// The fewest voters of a group in which one may forget: of two, each is needed.
 const VOTERS_MIN: usize = 3;

@@ -16,9 +16,8 @@ use smalti_sim::time::SimTime;
 use super::clients::End;
 use super::cluster::{Group, Scheduled};
 use super::driven::Driven;
-use super::peers;
 use super::plan::quiet;
-use super::rare;
+use super::{peers, rare};
 
 /// Election timeouts within which a write must be acknowledged, and then all members agree.
 const TIMEOUTS: u32 = 10;

@@ -14,9 +14,8 @@ use super::clients::Clients;
 use super::disk::Disk;
 use super::driven::Driven;
 use super::evidence::Evidence;
-use super::peers;
-use super::rare;
 use super::recoveries::Successors;
+use super::{peers, rare};
 use crate::Coverage;
 
 /// A member as it was after its last step.

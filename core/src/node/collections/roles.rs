@@ -189,4 +189,7 @@ macro_rules! exchanges {
     };
 }
 
-pub(super) use {exchanges, operations, roles, writes};
+pub(super) use exchanges;
+pub(super) use operations;
+pub(super) use roles;
+pub(super) use writes;

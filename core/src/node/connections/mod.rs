@@ -12,9 +12,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::{Semaphore, mpsc};
-use tracing::Instrument;
-
 pub(crate) use address_book::AddressBook;
 pub(crate) use detour::Detour;
 pub use detour::WayTo;
@@ -22,6 +19,8 @@ pub use error::LinkError;
 pub(crate) use handshake::LocalIdentity;
 use lease::Admitted;
 pub(crate) use lease::Lease;
+use tokio::sync::{Semaphore, mpsc};
+use tracing::Instrument;
 
 use super::link::{Link, Protocol};
 use super::tasks::Tasks;

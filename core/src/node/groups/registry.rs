@@ -9,13 +9,12 @@ use rand_chacha::ChaCha8Rng;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::Stopped;
 use super::creation::{self, Creations, Deciders};
 use super::inbox::{Event, Surroundings};
-use super::links;
 use super::skipped::SkippedEntries;
 use super::switchboard::Switchboard;
 use super::view::GroupStatus;
+use super::{Stopped, links};
 use crate::id::{GroupId, PeerId};
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::{self, Discovery};

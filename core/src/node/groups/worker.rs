@@ -38,9 +38,8 @@ use crate::protocol::consensus::{
 use crate::protocol::group::{Former, GroupMachine};
 use crate::protocol::{Machine, mutant};
 use crate::time::{Duration, Instant};
-use crate::watch;
-use crate::wire;
 use crate::witness::witness;
+use crate::{watch, wire};
 
 /// Events taken before the machine's outputs are: what they have in common, an append to each
 /// member and a write, is then made once.

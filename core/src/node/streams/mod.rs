@@ -28,7 +28,6 @@ mod view;
 mod wakes;
 mod writer;
 
-pub use crate::node::events::Events;
 pub use condition::{Online, Subscribed, Subscribers, Unsuitable, When};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
 pub use error::{ConsumerError, NotSynced, ProducerError, SendError, TryRecvError, TrySendError};
@@ -38,3 +37,5 @@ pub(crate) use handle::{Subscriptions, start};
 pub use producer::{Producer, ProducerBuilder};
 pub use roster::{Stats, SubscriptionState, SubscriptionStats};
 pub use view::{View, ViewBuilder};
+
+pub use crate::node::events::Events;

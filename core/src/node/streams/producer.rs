@@ -1,13 +1,12 @@
 //! The producing end, as applications see it.
 
-use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
-use std::vec;
+use std::{fmt, vec};
 
 use bytes::Bytes;
 use futures_sink::Sink;

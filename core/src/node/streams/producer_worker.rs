@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot};
-
 use tokio_util::sync::CancellationToken;
 
 use super::answer::Answer;

@@ -18,7 +18,6 @@ use super::reads::{Asker, Asking};
 use super::state::Group;
 use super::terms::Own;
 use crate::id::{Incarnation, PeerId};
-use crate::protocol::Machine;
 use crate::protocol::consensus::{
     CallId, Commands, Config, Entry, Envelope, Event, Identity, Index, Input, Merge, Message,
     Outcome, Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection,
@@ -26,9 +25,9 @@ use crate::protocol::consensus::{
     WriteId,
 };
 use crate::protocol::keys::WriteKey;
-use crate::protocol::mutant;
 use crate::protocol::raft::{CatchUp, Pulse, Reader, Saving, SnapshotShelf};
 use crate::protocol::replica::{Client, Replica};
+use crate::protocol::{Machine, mutant};
 use crate::time::Instant;
 
 /// Entries that a leader has not committed yet, at most: what comes above is left to be sent again.

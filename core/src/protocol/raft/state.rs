@@ -11,11 +11,10 @@ use super::context::Context;
 use super::leading::Leading;
 use super::log::Log;
 use crate::id::{Incarnation, PeerId};
-use crate::protocol::consensus::access;
 use crate::protocol::consensus::{
     Charter, Config, Configuration, Entry, Envelope, Event, Generation, HardState, Index,
     LeadershipPreference, Manifest, Member, Message, Output, Payload, Position, Recovered, Run,
-    Runs, Seal, Seals, Term, WriteId,
+    Runs, Seal, Seals, Term, WriteId, access,
 };
 use crate::protocol::mutant;
 use crate::time::{Duration, Instant};

@@ -10,7 +10,6 @@ use rand_chacha::rand_core::SeedableRng;
 use super::context::Context;
 use super::disk::Disk;
 use super::state::Raft;
-
 use crate::id::{Digest, GroupId, Incarnation, PeerId};
 use crate::protocol::consensus::{
     Charter, Config, Configuration, Entry, Generation, HardState, Index, LeadershipPreference,

@@ -709,13 +709,10 @@ mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
 
-    use crate::protocol::consensus::Output;
-
     use super::super::Replica;
     use super::super::testing::{List, creation, creation_by, entry, owner};
     use super::*;
-    use crate::protocol::consensus::OutputsBuilder;
-    use crate::protocol::consensus::{Config, Entry, Index, Payload};
+    use crate::protocol::consensus::{Config, Entry, Index, Output, OutputsBuilder, Payload};
 
     const TIMEOUT: Duration = Duration::from_secs(2);
     const SESSION: SessionId = SessionId(Index(2));

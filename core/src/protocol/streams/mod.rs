@@ -25,10 +25,11 @@ mod message;
 pub mod producer;
 pub mod segment;
 
-pub use super::backoff::{Backoff, BackoffError};
 pub use criteria::{Criteria, CriteriaError};
 pub use message::{
     BEGINNINGS_SINCE, Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, Place,
     ProducerInstance, REPLY_LEN_MAX, Refusal, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom,
     Verdict,
 };
+
+pub use super::backoff::{Backoff, BackoffError};

@@ -22,9 +22,8 @@ mod ticket;
 mod tests;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 pub use machine::{Decision, GateId, Input, Machine, Output, Shown};
+use serde::{Deserialize, Serialize};
 pub use ticket::{Expiration, Mark, Marks, Ticket, TicketClass};
 
 use crate::runtime::Alpn;

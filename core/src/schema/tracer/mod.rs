@@ -15,13 +15,13 @@ mod samples;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use error::Error;
+use place::At;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::labels::{Labels, Shifted};
 use super::shape::{Schema, Shape};
-use error::Error;
-use place::At;
 
 /// The most passes over one type: each shows a variant or refuses a sample.
 const PASSES_MAX: usize = 8_192;

@@ -18,8 +18,7 @@ use clap::Parser;
 use futures_util::SinkExt;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use smalti::Network;
-use smalti::{Bytes, Consumer, PeerId, Producer, discovery, tag};
+use smalti::{Bytes, Consumer, Network, PeerId, Producer, discovery, tag};
 
 /// Starts nodes over QUIC on loopback that know one bootstrap address, lets them find each other, streams
 /// from two producers to all other nodes, and checks that everything arrives in order. Then three more nodes form a

@@ -1,9 +1,8 @@
 //! What makes quotes.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::{fs, io};
 
 use dcap_qvl::QuoteCollateralV3;
 

@@ -1,11 +1,10 @@
 use smalti_core::discovery::{PeerAddr, PeerEntry};
-use smalti_core::{NetworkId, PeerId, SecretKey};
+use smalti_core::tickets::{Expiration, Holder, TicketValidator};
+use smalti_core::time::{Duration, WallTime};
+use smalti_core::{NetworkId, PeerId, SecretKey, wire};
 
 use super::evidence::{Evidence, report_data};
 use super::*;
-use smalti_core::tickets::{Expiration, Holder, TicketValidator};
-use smalti_core::time::{Duration, WallTime};
-use smalti_core::wire;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const NOW: WallTime = WallTime::from_micros(1_800_000_000_000_000);

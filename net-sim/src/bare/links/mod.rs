@@ -3,13 +3,13 @@
 mod silence;
 mod types;
 
+use types::{ACCEPTOR, DIAL_AGAIN, DIALER, End, Item, Link, State, other};
 pub use types::{LinkClosed, LinkConfig, LinkEvent, LinkId, LinkInput};
 
 use super::Context;
 use crate::NodeIndex;
 use crate::faults::Fault;
 use crate::time::SimTime;
-use types::{ACCEPTOR, DIAL_AGAIN, DIALER, End, Item, Link, State, other};
 
 struct Slot<P> {
     unique: u32,

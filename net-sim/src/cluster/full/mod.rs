@@ -14,12 +14,11 @@ mod tests;
 
 use std::sync::Arc;
 
+pub(super) use crypto::Secrets;
+pub(super) use hosts::TurmoilHosts;
 use smalti::transport::{EndpointParts, QuicEndpoint, Tuning};
 use smalti_core::runtime::{BindError, Endpoint, EndpointConfig};
 use tokio::runtime::Handle;
-
-pub(super) use crypto::Secrets;
-pub(super) use hosts::TurmoilHosts;
 
 use super::socket::Socket;
 use super::state::{Life, Run};

@@ -1,11 +1,10 @@
 //! Quinn's runtime on a simulated host.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::net::UdpSocket;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use quinn::{AsyncTimer, AsyncUdpSocket};
 use tokio::runtime::Handle;

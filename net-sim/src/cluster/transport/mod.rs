@@ -10,13 +10,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker, ready};
 
+use endpoint::SimEndpoint;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_core::runtime::{Alpn, BindError, BoxFuture, Endpoint, EndpointConfig};
 use smalti_core::time::Instant;
 use tokio::sync::{Notify, oneshot};
-
-use endpoint::SimEndpoint;
 use ways::KnownWays;
 
 use super::socket::Socket;

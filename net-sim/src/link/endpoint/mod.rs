@@ -8,7 +8,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agenda::Agenda;
 use bytes::Bytes;
+use handshake::{DIAL_AGAIN, Dial, HalfOpen};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use smalti_core::id::PeerId;
@@ -19,8 +21,6 @@ use smalti_core::wire::CloseCode;
 use super::HANDSHAKE_TIMEOUT;
 use super::connection::{Connection, Notice};
 use super::packet::{Body, ConnectionId, Frame, Packet};
-use agenda::Agenda;
-use handshake::{DIAL_AGAIN, Dial, HalfOpen};
 
 /// How a connection is named that has no name yet.
 const UNNAMED: ConnectionId = ConnectionId(0);

@@ -8,8 +8,7 @@ use super::super::GroupMachine;
 use crate::id::{GroupId, PeerId};
 use crate::protocol::Machine;
 use crate::protocol::consensus::*;
-use crate::testing::List;
-use crate::testing::without_decider;
+use crate::testing::{List, without_decider};
 use crate::time::{Duration, Instant};
 
 pub(in crate::protocol) struct Cluster {

@@ -19,10 +19,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use self::pieces::Pieces;
 pub(in crate::protocol) use self::serve::{LogView, fetch};
 pub(in crate::protocol) use self::shelf::SnapshotShelf;
-
-use self::pieces::Pieces;
 use self::sources::{Asked, Pick, REQUESTS_MAX, Sources};
 use self::transfer::{Step, Transfer};
 use crate::id::PeerId;

@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::sources::{Asked, CHUNK_REQUESTS_MAX, Pick, Sources};
 use crate::id::{Digest, PeerId};
-use crate::protocol::consensus::chunk_digest;
-use crate::protocol::consensus::{Generation, Index, Manifest, Position, Snapshot, VOTERS_MAX};
+use crate::protocol::consensus::{
+    Generation, Index, Manifest, Position, Snapshot, VOTERS_MAX, chunk_digest,
+};
 use crate::time::Instant;
 
 /// The most chunks of a snapshot.

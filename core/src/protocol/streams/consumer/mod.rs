@@ -32,6 +32,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+pub use cost::{Cost, Part};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
@@ -44,8 +45,6 @@ use crate::protocol::mutant;
 use crate::schema::Difference;
 use crate::time::{Duration, Instant};
 use crate::wire::CloseCode;
-
-pub use cost::{Cost, Part};
 
 /// The most producers whose place in the sequence is kept after they are gone.
 const SEEN_MAX: usize = 4_096;

@@ -5,8 +5,7 @@ use bytes::Bytes;
 
 use super::LIMIT;
 use super::world::{Faults, Lie, Source, World, at, entry, millis, peer, snapshot, truth};
-use crate::protocol::consensus::chunk_digest;
-use crate::protocol::consensus::{Config, Generation, Index, Message};
+use crate::protocol::consensus::{Config, Generation, Index, Message, chunk_digest};
 use crate::protocol::raft::catch_up::SnapshotShelf;
 use crate::protocol::raft::catch_up::transfer::{CHUNK_LEN_MAX, CHUNKS_MAX};
 use crate::time::Duration;

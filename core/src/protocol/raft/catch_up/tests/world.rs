@@ -11,10 +11,9 @@ use rand_chacha::ChaCha8Rng;
 use super::super::pieces::PIECES_MAX;
 use super::super::{CatchUp, Gained, Gap, LogView, SnapshotShelf, fetch};
 use crate::id::{GroupId, Incarnation, PeerId};
-use crate::protocol::consensus::chunk_digest;
 use crate::protocol::consensus::{
     Batch, Charter, CommandsBuilder, Config, Configuration, Entry, Generation, Index, Manifest,
-    Member, Message, Payload, Rules, Sequence, SessionId, Snapshot, Term,
+    Member, Message, Payload, Rules, Sequence, SessionId, Snapshot, Term, chunk_digest,
 };
 use crate::time::{Duration, Instant};
 
