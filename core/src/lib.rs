@@ -53,8 +53,8 @@ pub use protocol::streams::Criteria;
 /// The node: entry point, identity, links.
 pub mod network {
     pub use crate::node::{
-        Clock, Error, Inspection, Link, LinkError, LinkReceiver, LinkSender, Local, Network,
-        NetworkBuilder, Protocol, RelayMode, WayTo,
+        Backend, Clock, Error, Inspection, Link, LinkError, LinkReceiver, LinkSender, Local,
+        Network, NetworkBuilder, Protocol, Provides, RelayMode, WayTo, World,
     };
     pub use crate::wire::CloseCode;
 }
@@ -64,10 +64,11 @@ pub mod discovery {
     pub use crate::node::discovery::{CatalogWatch, Discovery, Error, Events, EventsLagged};
     pub use crate::protocol::discovery::{
         BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryVersion,
-        Event, GroupInfo, HostAddr, PeerAddr, PeerEntry, PeerInfo, RequestError, SignedPeerEntry,
-        StreamInfo, SyncFailure, VerifiedEntry,
+        Event, GroupInfo, PeerEntry, PeerInfo, RequestError, SignedPeerEntry, StreamInfo,
+        SyncFailure, VerifiedEntry,
     };
     pub use crate::tickets::RenewalError;
+    pub use crate::wire::{HostAddr, PeerAddr};
 }
 
 /// Tickets, which nodes show to be let in, and the validators that judge them.
@@ -75,7 +76,8 @@ pub mod discovery {
 /// A producer, a consumer, a function, a group or a collection that [requires a ticket](crate::streams::ProducerBuilder::require_ticket) lets in only the nodes that have one which its [`TicketValidator`](tickets::TicketValidator)
 /// takes. The tickets of a node are [added](crate::discovery::Discovery::add_ticket) to it, and shown only to those that ask it.
 pub mod tickets {
-    pub use crate::node::tickets::{Holder, InvalidTicket, RenewalError, TicketValidator};
+    pub use crate::node::discovery::RenewalError;
+    pub use crate::node::tickets::{Holder, InvalidTicket, TicketValidator};
     pub use crate::protocol::tickets::{
         Expiration, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass,
     };
@@ -116,11 +118,12 @@ pub mod groups {
     pub use crate::node::groups::{
         Backup, BackupError, Bond, Bonds, CommandError, Committed, Condition, Consistency,
         Discarded, Executed, GenerationChange, Group, GroupBuilder, GroupEvent, GroupStatus,
-        Groups, IndexRange, JoinError, NoOp, NotABackup, Pending, PendingMany, Queried, QueryError,
-        Recovery, Serialized, Snapshot, StateMachine, Stopped, Storage, Waiting, When,
+        Groups, IndexRange, JoinError, NoOp, NotABackup, Operation, OperationRefused, Pending,
+        PendingMany, Queried, QueryError, Recovery, Serialized, Snapshot, StateMachine, Stopped,
+        Storage, Waiting, When,
     };
     pub use crate::node::streams::Events;
-    pub use crate::node::{GroupReport, Operation, OperationError, OperationRefused};
+    pub use crate::node::{GroupReport, OperationError};
     pub use crate::protocol::bonds::{BondState, Config as BondsConfig, Refusal};
     pub use crate::protocol::consensus::{
         ApplyContext, Config as ConsensusConfig, ConfigError, CreationRule, Difference, Generation,

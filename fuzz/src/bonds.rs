@@ -12,8 +12,8 @@ use smalti_core::id::{GroupId, Incarnation, PeerId};
 use smalti_core::protocol::Machine;
 use smalti_core::protocol::bonds::{Bonds, Config, Event, Input, LinkId, Output};
 use smalti_core::protocol::keys::{GroupKey, WriteAccess};
-use smalti_core::runtime::Side;
 use smalti_core::time::{Duration, Instant};
+use smalti_core::wire::Side;
 
 use crate::Seed;
 use crate::script::Script;

@@ -7,10 +7,10 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_core::id::{Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_core::protocol::Machine;
 use smalti_core::protocol::discovery::{
-    Command, Config, Discovery, Fingerprint, Identity, Input, Message, Output, PeerAddr, Priority,
-    RequestId,
+    Command, Config, Discovery, Fingerprint, Identity, Input, Message, Output, Priority, RequestId,
 };
 use smalti_core::time::{Duration, Instant, WallTime};
+use smalti_core::wire::PeerAddr;
 
 use crate::Seed;
 use crate::script::Script;

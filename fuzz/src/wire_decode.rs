@@ -18,8 +18,8 @@ use smalti_core::protocol::consensus::{
     Rules, Run, Sequence, SessionId, Term,
 };
 use smalti_core::protocol::discovery::{
-    Aged, Catalog, EntryId, Fingerprint, Message, PeerAddr, PeerEntry, Priority, SignedPeerEntry,
-    StreamInfo, SyncMessage, VerifiedEntry,
+    Aged, Catalog, EntryId, Fingerprint, Message, PeerEntry, Priority, SignedPeerEntry, StreamInfo,
+    SyncMessage, VerifiedEntry,
 };
 use smalti_core::protocol::streams::segment::{
     DatumTooLarge, Progress, Segment, SegmentWriter, marker, parse_marker,
@@ -27,12 +27,11 @@ use smalti_core::protocol::streams::segment::{
 use smalti_core::protocol::streams::{
     Beginning, ConsumerNumber, Criteria, Marker, Place, Refusal, Reply, Subscribe, SubscribeFrom,
 };
-use smalti_core::runtime::Side;
 use smalti_core::schema::{Difference, Schema};
 use smalti_core::time::WallTime;
 use smalti_core::wire::{
-    FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, HelloContext, NetworkSecret, WIRE_VERSIONS,
-    append_frame, decode, encode,
+    FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, HelloContext, NetworkSecret, PeerAddr, Side,
+    WIRE_VERSIONS, append_frame, decode, encode,
 };
 
 use crate::script::Script;

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use smalti::QuicRuntime;
 use smalti::transport::QuicEndpoint;
 use smalti_core::id::SecretKey;
-use smalti_core::runtime::{Alpn, Connection, Endpoint, EndpointConfig};
+use smalti_core::runtime::{Connection, Endpoint, EndpointConfig};
+use smalti_core::wire::Alpn;
 
 use self::process::resident;
 

@@ -18,11 +18,11 @@ use rustls::time_provider::DefaultTimeProvider;
 use smalti_core::discovery::HostAddr;
 use smalti_core::id::{NetworkId, SecretKey};
 use smalti_core::metrics::Metrics;
+use smalti_core::network::{Backend, Provides, World};
 use smalti_core::protocol::consensus::StorageError;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Disk, Endpoint, EndpointConfig,
-    Entropy, Nearby, OpenStore, Presence, Provides, Spawner, Stores, Transport, World,
-    run_blocking,
+    Entropy, Nearby, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
 };
 use smalti_core::time::{Instant, WallTime};
 use tokio::runtime::Handle;
@@ -201,7 +201,9 @@ impl Transport for QuicRuntime {
         let reason = "this program has the package `smalti` without its feature `dht`";
         Err(io::Error::new(io::ErrorKind::Unsupported, reason))
     }
+}
 
+impl Backend for QuicRuntime {
     fn serve_metrics(
         &self,
         address: SocketAddr,

@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use super::{Network, NetworkBuilder};
+use super::{Backend, Network, NetworkBuilder};
 use crate::id::{NetworkId, PeerId, SecretKey};
 use crate::protocol::consensus::StorageError;
 use crate::protocol::raft::InMemoryStorage;
 use crate::runtime::{
-    Alpn, BindError, BlockingWork, BoxFuture, Clock, Connection, DialError, Disk, DiskFile,
-    Endpoint, EndpointConfig, Entropy, OpenStore, Spawner, Stores, Transport,
+    BindError, BlockingWork, BoxFuture, Clock, Connection, DialError, Disk, DiskFile, Endpoint,
+    EndpointConfig, Entropy, OpenStore, Spawner, Stores, Transport,
 };
 use crate::time::{Duration, Instant, WallTime};
-use crate::wire::CloseCode;
+use crate::wire::{Alpn, CloseCode};
 
 /// Time passes in such steps.
 const STEP: Duration = Duration::from_millis(50);
@@ -118,6 +118,8 @@ impl Entropy for Alone {
         seed
     }
 }
+
+impl Backend for Alone {}
 
 impl Transport for Alone {
     fn bind(&self, _config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>> {

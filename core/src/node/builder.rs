@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use super::connections::{Connections, LocalIdentity, Protocols};
+use super::discovery::wallet::{self, Showing};
 use super::discovery::{self, CatalogSync, Gossip};
 use super::functions::{self, Calls};
 use super::groups::{self, BondLinks, Creations, Foundation, SkippedEntries};
@@ -20,13 +21,12 @@ use super::relays::{self, RelayMode, Relaying, Relays};
 use super::store::Store;
 use super::streams::{self, Subscriptions};
 use super::tasks::Tasks;
-use super::tickets::{self, Showing};
+use super::tickets;
 use crate::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
+use crate::network::{Backend, Provides, World};
 use crate::protocol::bonds;
 use crate::protocol::discovery::{BootstrapPeer, ConfigBuilder, Identity, LocalChange, OneOrMany};
-use crate::runtime::{
-    Both, DirectoryKeys, EndpointConfig, Nearby, Presence, Provides, Runtime, World,
-};
+use crate::runtime::{Both, DirectoryKeys, EndpointConfig, Nearby, Presence, Runtime};
 use crate::wire::NetworkSecret;
 
 /// Configures a node. What is not set keeps its default.
@@ -209,11 +209,11 @@ impl NetworkBuilder {
     ///
     /// # Panics
     /// Outside of a tokio runtime whose time and I/O drivers are enabled.
-    pub async fn build<R: Runtime>(self) -> Result<Network, Error>
+    pub async fn build<R: Backend>(self) -> Result<Network, Error>
     where
         World: Provides<R>,
     {
-        let runtime: Arc<dyn Runtime> = Arc::new(World::runtime());
+        let runtime: Arc<dyn Backend> = Arc::new(World::runtime());
         self.build_on(runtime).await
     }
 
@@ -222,7 +222,7 @@ impl NetworkBuilder {
     /// # Errors
     /// [`Error`] where the configuration makes no sense, the data directory cannot be used, or no address can
     /// be bound.
-    pub async fn build_on(self, runtime: Arc<dyn Runtime>) -> Result<Network, Error> {
+    pub async fn build_on(self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
         let mut config = self.discovery.with_bootstrap(self.bootstrap).build()?;
         self.bonds.validate()?;
         let bootstrap = config.bootstrap.clone();
@@ -346,7 +346,7 @@ impl NetworkBuilder {
         let skipped = SkippedEntries::read(runtime.clone(), disk.clone()).await;
         let known_peers = disk.map(|disk| KnownPeers::start(&tasks, disk, remembered, &discovery));
 
-        let showing = tickets::serve(tasks.clone(), discovery.wallet().clone(), showing);
+        let showing = wallet::serve(tasks.clone(), discovery.wallet().clone(), showing);
         tasks.spawn("show tickets to peers", showing);
         let gates = tickets::start(&tasks, &connections, &discovery);
 

@@ -2,10 +2,13 @@
 
 use tokio::sync::broadcast;
 
-use crate::node::discovery::EventsLagged;
-
 /// Events kept for who does not take them in time.
 pub(crate) const BACKLOG: usize = 100;
+
+/// So many events came that the oldest were dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0} events were dropped because they were not taken in time")]
+pub struct EventsLagged(pub u64);
 
 /// Receives what is told from now on. Handles have a weak sender: when the worker that tells the events drops its own, they
 /// end, whoever has a handle still.

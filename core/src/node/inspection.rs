@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 use super::connections::{Connections, LinkError, Listener};
 use super::discovery::Discovery;
 use super::functions::Functions;
-use super::groups::{Groups, Waiting};
+use super::groups::{GroupMetrics, Groups, Waiting};
 use super::link::{Link, Protocol};
-use super::metrics::{Direction, FunctionMetrics, GroupMetrics, Served, StreamMetrics};
+use super::meters::{Direction, FunctionMetrics, Served, StreamMetrics};
 use super::streams::Streams;
 use super::tasks::Tasks;
 use crate::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
 use crate::protocol::consensus::{Index, Role, Term};
-use crate::runtime::Alpn;
 use crate::schema::Difference;
 use crate::time::Duration;
+use crate::wire::Alpn;
 
 /// The most that is told and taken in of one node: groups, streams, functions, names and consumers together.
 const REPORTS_MAX: usize = 10_000;

@@ -11,9 +11,10 @@ use super::discovery::Discovery;
 use super::tasks::Tasks;
 use super::text_file;
 use crate::id::PeerId;
-use crate::protocol::discovery::{Catalog, PeerAddr};
+use crate::protocol::discovery::Catalog;
 use crate::runtime::{Disk, Runtime};
 use crate::time::Duration;
+use crate::wire::PeerAddr;
 
 /// The file. Each line has one peer.
 const NAME: &str = "peers";

@@ -13,9 +13,9 @@ use super::connections::{Lease, LinkError};
 use super::framed::{FrameReadError, FrameReader, write_all};
 use super::tasks::Tasks;
 use crate::id::{Incarnation, PeerId};
-use crate::runtime::{Alpn, BiStream, Connection, SendStream};
+use crate::runtime::{BiStream, Connection, SendStream};
 use crate::time::Duration;
-use crate::wire::{CloseCode, append_frame, append_header, decode, encode_frame};
+use crate::wire::{Alpn, CloseCode, append_frame, append_header, decode, encode_frame};
 
 /// How long a link that this end has closed may take to send what is queued.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,6 +3,7 @@
 
 #[cfg(test)]
 mod alone;
+mod backend;
 mod builder;
 mod clock;
 pub mod collections;
@@ -17,6 +18,7 @@ mod inspection;
 mod known_peers;
 pub mod leases;
 mod link;
+mod meters;
 pub mod metrics;
 mod network;
 mod operations;
@@ -29,6 +31,7 @@ pub mod tickets;
 mod timer;
 mod watched;
 
+pub use backend::{Backend, Provides, World};
 pub use builder::NetworkBuilder;
 pub use clock::Clock;
 pub use connections::{LinkError, WayTo};
@@ -37,5 +40,5 @@ pub use inspection::{
 };
 pub use link::{Link, LinkReceiver, LinkSender, Protocol};
 pub use network::{Error, Local, Network};
-pub use operations::{Operation, OperationError, OperationRefused};
+pub use operations::OperationError;
 pub use relays::RelayMode;

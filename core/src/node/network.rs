@@ -11,21 +11,22 @@ use super::clock::Clock;
 use super::connections::{Connections, LinkError, WayTo};
 use super::discovery::Discovery;
 use super::functions::Functions;
-use super::groups::{Backup, Groups};
+use super::groups::{Backup, Groups, Operation};
 use super::inspection::{self, Inspection};
 use super::known_peers::KnownPeers;
 use super::metrics::Metrics;
-use super::operations::{self, Operation, OperationError};
+use super::operations;
+use super::operations::OperationError;
 use super::store::Store;
 use super::streams::Streams;
 use super::tasks::Tasks;
 use crate::id::{GroupId, NetworkId, PeerId, SecretKey};
+use crate::network::{Backend, Provides, World};
 use crate::protocol::consensus::StorageError;
-use crate::protocol::discovery::PeerAddr;
-use crate::runtime::{BindError, Endpoint, Provides, Runtime, World};
+use crate::runtime::{BindError, Endpoint};
 use crate::time::{Duration, Instant};
 use crate::watch;
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, PeerAddr};
 
 /// A node of a network: who it is, and what it can do with the others.
 ///
@@ -120,7 +121,7 @@ impl Network {
     ///
     /// # Panics
     /// Outside of a tokio runtime whose time and I/O drivers are enabled.
-    pub async fn new<R: Runtime>(id: impl Into<NetworkId>) -> Result<Self, Error>
+    pub async fn new<R: Backend>(id: impl Into<NetworkId>) -> Result<Self, Error>
     where
         World: Provides<R>,
     {

@@ -1,7 +1,7 @@
 //! Which of several connections, or links, to one peer is used.
 
 use crate::id::{Incarnation, PeerId};
-use crate::runtime::Side;
+use crate::wire::Side;
 
 /// What decides between two connections, or two links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

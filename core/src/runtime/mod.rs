@@ -23,14 +23,13 @@ pub use nearby::{DirectoryKeys, Nearby, Presence};
 pub use stores::{OpenStore, Stores};
 use tokio::sync::oneshot;
 pub use transport::{
-    Alpn, BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
-    RecvStream, SendDatagramError, SendStream, Side, StreamError,
+    BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
+    RecvStream, SendDatagramError, SendStream, StreamError,
 };
-pub use ways::{Route, Way, Ways, is_made_up, made_up_address};
+pub use ways::Ways;
 
-use crate::node::metrics::Metrics;
-use crate::protocol::discovery::HostAddr;
 use crate::time::{Instant, WallTime};
+use crate::wire::HostAddr;
 
 /// A future on the heap. Control operations pay for one; data never does.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -59,17 +58,6 @@ pub fn run_blocking<T: Send + 'static>(
 pub trait Runtime: Transport + Clock + Entropy + Spawner + Stores {}
 
 impl<T: Transport + Clock + Entropy + Spawner + Stores + ?Sized> Runtime for T {}
-
-/// Where nodes run unless another runtime is named.
-#[derive(Clone, Copy, Debug)]
-pub enum World {}
-
-/// Provides the runtime of nodes that are started without naming one, by
-/// [`NetworkBuilder::build`](crate::NetworkBuilder::build). `smalti` implements it for [`World`]; since nobody else does, the compiler finds `R` by itself.
-pub trait Provides<R: Runtime> {
-    /// The runtime of a new node.
-    fn runtime() -> R;
-}
 
 /// Opens the node's one socket, and finds hosts by their names.
 pub trait Transport: Send + Sync + 'static {
@@ -100,20 +88,6 @@ pub trait Transport: Send + Sync + 'static {
         _keys: DirectoryKeys,
     ) -> io::Result<Box<dyn Nearby>> {
         Err(io::ErrorKind::Unsupported.into())
-    }
-
-    /// Serves `metrics` to monitoring at this address, for as long as the future inside is polled, and gives where that is. A runtime that cannot, as by
-    /// default, gives [`Unsupported`](io::ErrorKind::Unsupported).
-    fn serve_metrics(
-        &self,
-        _address: SocketAddr,
-        _metrics: Metrics,
-    ) -> BoxFuture<'_, io::Result<(SocketAddr, BoxFuture<'static, ()>)>> {
-        let error = io::Error::new(
-            io::ErrorKind::Unsupported,
-            "the runtime serves none; read them by Network::metrics",
-        );
-        Box::pin(std::future::ready(Err(error)))
     }
 }
 

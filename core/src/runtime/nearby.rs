@@ -6,8 +6,8 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use super::BoxFuture;
 use crate::id::{NetworkId, PeerId};
-use crate::protocol::discovery::PeerAddr;
 use crate::time::Duration;
+use crate::wire::PeerAddr;
 
 /// The entry that a node shows to others.
 #[derive(Clone, Debug)]

@@ -7,8 +7,8 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use super::CloseCode;
 use crate::id::{Incarnation, NetworkId, PeerId};
-use crate::runtime::Side;
 use crate::time::Duration;
+use crate::wire::Side;
 
 /// The longest hello, in bytes.
 pub const HELLO_LEN_MAX: usize = 4 * 1_024;

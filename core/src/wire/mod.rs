@@ -4,13 +4,18 @@
 //! refuses what follows a value, and allocates no more than the bytes received justify. Types of applications, which may be
 //! recursive, are decoded by [`decode_bounded`].
 
+mod alpn;
 mod bounded;
+pub mod bounded_list;
 mod chunks;
 mod close;
 mod codec;
 mod frame;
 mod hello;
+mod host_addr;
+mod peer_addr;
 
+pub use alpn::{Alpn, Side};
 pub(crate) use bounded::Values;
 pub use bounded::{DEPTH_MAX, FREE_ELEMENTS, decode_bounded};
 pub use chunks::Chunks;
@@ -24,3 +29,5 @@ pub use hello::{
     HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, HELLO_TIMEOUT, Hello, HelloContext, HelloError,
     NetworkSecret, VersionRange, WIRE_VERSIONS,
 };
+pub use host_addr::{HostAddr, ParseHostAddrError};
+pub use peer_addr::{ADDRESSES_MAX, ParsePeerAddrError, PeerAddr, parse_addresses};

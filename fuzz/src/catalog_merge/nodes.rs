@@ -7,10 +7,11 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_core::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_core::protocol::Machine;
 use smalti_core::protocol::discovery::{
-    Aged, Catalog, Command, Config, Discovery, Identity, Input, Message, Output, PeerAddr,
-    RequestError, RequestId, SessionId, SyncMessage, VerifiedEntry,
+    Aged, Catalog, Command, Config, Discovery, Identity, Input, Message, Output, RequestError,
+    RequestId, SessionId, SyncMessage, VerifiedEntry,
 };
 use smalti_core::time::{Duration, Instant, WallTime};
+use smalti_core::wire::PeerAddr;
 
 use super::pool::{PURGE_AFTER, WALL};
 

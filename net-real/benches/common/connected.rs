@@ -6,7 +6,8 @@ use std::sync::Arc;
 use smalti::QuicRuntime;
 use smalti::transport::QuicEndpoint;
 use smalti_core::id::SecretKey;
-use smalti_core::runtime::{Alpn, Endpoint, EndpointConfig};
+use smalti_core::runtime::{Endpoint, EndpointConfig};
+use smalti_core::wire::Alpn;
 
 const PROTOCOL: Alpn = Alpn::new("/bench/1");
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use smalti::QuicRuntime;
 use smalti_core::id::{GroupId, NetworkId, SecretKey};
+use smalti_core::network::Backend;
 use smalti_core::protocol::consensus::{Recovered, Storage, StorageError, Write};
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,
@@ -44,6 +45,8 @@ impl Counted {
         Arc::new(Self { quic, syncs })
     }
 }
+
+impl Backend for Counted {}
 
 impl Transport for Counted {
     fn bind(&self, config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>> {

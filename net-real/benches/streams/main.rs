@@ -23,7 +23,8 @@ use smalti::streams::Raw;
 use smalti::transport::QuicEndpoint;
 use smalti::*;
 use smalti_core::discovery::Config;
-use smalti_core::runtime::{Alpn, Endpoint, EndpointConfig};
+use smalti_core::runtime::{Endpoint, EndpointConfig};
+use smalti_core::wire::Alpn;
 
 const PROTOCOL: Alpn = Alpn::new("/bench/1");
 const WRITE_LEN: usize = 64 * 1_024;

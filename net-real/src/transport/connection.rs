@@ -8,11 +8,9 @@ use bytes::Bytes;
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
 use smalti_core::id::PeerId;
-use smalti_core::runtime::{
-    Alpn, BiStream, BoxFuture, Connection, ConnectionError, SendDatagramError, Side,
-};
+use smalti_core::runtime::{BiStream, BoxFuture, Connection, ConnectionError, SendDatagramError};
 use smalti_core::time::Duration;
-use smalti_core::wire::CloseCode;
+use smalti_core::wire::{Alpn, CloseCode, Side};
 
 use super::congestion::yield_to_close;
 use super::endpoint::QuicEndpoint;

@@ -13,10 +13,9 @@ use quinn::{ConnectionId, ConnectionIdGenerator};
 use rustls::crypto::{CryptoProvider, SecureRandom};
 use rustls::time_provider::TimeProvider;
 use smalti_core::id::{Digest, PeerId, SecretKey};
-use smalti_core::runtime::{
-    Alpn, BindError, BoxFuture, Connection, DialError, Endpoint, Ways, is_made_up,
-};
-use smalti_core::wire::CloseCode;
+use smalti_core::protocol::ways::is_made_up;
+use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, Ways};
+use smalti_core::wire::{Alpn, CloseCode};
 
 use super::accept::Acceptor;
 use super::dial;

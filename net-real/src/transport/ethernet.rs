@@ -12,7 +12,8 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use rustls::time_provider::DefaultTimeProvider;
 use smalti_core::id::SecretKey;
-use smalti_core::runtime::{Alpn, Endpoint};
+use smalti_core::runtime::Endpoint;
+use smalti_core::wire::Alpn;
 
 use super::{EndpointParts, QuicEndpoint, Tuning, socket};
 use crate::quic_runtime::crypto_provider;

@@ -9,10 +9,10 @@ use futures_util::future::join;
 use rustls::sign::CertifiedKey;
 use smalti_core::id::SecretKey;
 use smalti_core::runtime::{
-    Alpn, BiStream, BindError, Clock, Connection, ConnectionError, DialError, Endpoint,
-    EndpointConfig, StreamError, Transport,
+    BiStream, BindError, Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
+    StreamError, Transport,
 };
-use smalti_core::wire::CloseCode;
+use smalti_core::wire::{Alpn, CloseCode};
 
 use super::identity::certified_key;
 use super::{QuicEndpoint, Tuning, socket};

@@ -9,9 +9,9 @@ use smalti::QuicRuntime;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::id::{Incarnation, SecretKey};
 use smalti_core::runtime::{
-    Alpn, BiStream, Connection, DialError, Endpoint, EndpointConfig, SendStream, Transport,
+    BiStream, Connection, DialError, Endpoint, EndpointConfig, SendStream, Transport,
 };
-use smalti_core::wire::{Hello, VersionRange, WIRE_VERSIONS, encode_frame};
+use smalti_core::wire::{Alpn, Hello, VersionRange, WIRE_VERSIONS, encode_frame};
 use smalti_core::{Network, NetworkId};
 
 /// The network that it is admitted to.

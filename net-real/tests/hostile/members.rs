@@ -23,11 +23,11 @@ use smalti_core::protocol::bonds::{
 use smalti_core::protocol::consensus::{Append, Envelope, Message, Run, VoteRequest};
 use smalti_core::protocol::keys::WriteAccess;
 use smalti_core::runtime::{
-    BiStream, Connection, ConnectionError, Endpoint, EndpointConfig, RecvStream, SendStream, Side,
+    BiStream, Connection, ConnectionError, Endpoint, EndpointConfig, RecvStream, SendStream,
     Transport,
 };
 use smalti_core::time::{Duration, Instant};
-use smalti_core::wire::{FrameBuffer, HELLO_LEN_MAX, Hello, WIRE_VERSIONS, encode_frame};
+use smalti_core::wire::{FrameBuffer, HELLO_LEN_MAX, Hello, Side, WIRE_VERSIONS, encode_frame};
 use smalti_core::{GroupId, GroupKey, Network, NetworkBuilder, NetworkId, PeerId};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use smalti_core::network::Backend;
 use smalti_core::runtime::Runtime;
 use tracing::subscriber::NoSubscriber;
 
@@ -464,7 +465,7 @@ pub(super) async fn run_host(run: Run, node: NodeIndex, app: App) {
         state.host_mut(node).executor = Some(tokio::runtime::Handle::current().id());
         state.begin_life(node)
     };
-    let runtime: Arc<dyn Runtime> = Arc::new(SimRuntime::new(run.clone(), life));
+    let runtime: Arc<dyn Backend> = Arc::new(SimRuntime::new(run.clone(), life));
     let result = HostTask::new(run.clone(), life, app(runtime, life.life)).await;
     finish(&run, life, result);
     std::future::pending::<()>().await;

@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use smalti_core::discovery::HostAddr;
 use smalti_core::id::{NetworkId, SecretKey};
+use smalti_core::network::Backend;
 use smalti_core::protocol::consensus::StorageError;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Endpoint, EndpointConfig, Entropy,
@@ -168,6 +169,8 @@ impl Stores for SimRuntime {
         Box::pin(async move { opening.await.unwrap_or(Err(StorageError::Closed)) })
     }
 }
+
+impl Backend for SimRuntime {}
 
 impl Transport for SimRuntime {
     fn bind(&self, config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use smalti_core::discovery::PeerAddr;
 use smalti_core::id::{NetworkId, PeerId, SecretKey};
-use smalti_core::network::Error as NetworkError;
+use smalti_core::network::{Backend, Error as NetworkError};
 use smalti_core::runtime::Runtime;
 use smalti_core::{Network, NetworkBuilder};
 
@@ -43,7 +43,7 @@ const DURATION_DEFAULT: Duration = Duration::from_secs(300);
 
 pub(super) type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 /// What a host does in each of its lives, which are numbered.
-pub(super) type App = Rc<dyn Fn(Arc<dyn Runtime>, u32) -> LocalFuture<AppResult>>;
+pub(super) type App = Rc<dyn Fn(Arc<dyn Backend>, u32) -> LocalFuture<AppResult>>;
 pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
 
 pub(super) struct Host {
@@ -266,7 +266,7 @@ impl Simulation {
     pub fn host_on_runtime<F>(
         mut self,
         name: &str,
-        app: impl Fn(Arc<dyn Runtime>) -> F + 'static,
+        app: impl Fn(Arc<dyn Backend>) -> F + 'static,
     ) -> Self
     where
         F: Future<Output = AppResult> + 'static,

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use proptest::prelude::*;
 use smalti_core::id::SecretKey;
-use smalti_core::runtime::{ConnectionError, Side, StreamError};
+use smalti_core::runtime::{ConnectionError, StreamError};
 use smalti_core::time::Instant;
-use smalti_core::wire::CloseCode;
+use smalti_core::wire::{CloseCode, Side};
 
 use super::*;
 use crate::NodeIndex;

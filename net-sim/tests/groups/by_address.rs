@@ -8,6 +8,7 @@ use std::time::Duration;
 use smalti_core::NetworkBuilder;
 use smalti_core::discovery::BootstrapPeer;
 use smalti_core::groups::Waiting;
+use smalti_core::network::Backend;
 use smalti_core::runtime::Runtime;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
@@ -24,7 +25,7 @@ enum Phase {
 
 /// Writes a line from `begins` on, and notes what the group has until the run is over.
 async fn live(
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<dyn Backend>,
     name: &'static str,
     begins: Phase,
     phase: Rc<Cell<Phase>>,

@@ -7,6 +7,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_core::collections::Map;
 use smalti_core::discovery::BootstrapPeer;
+use smalti_core::network::Backend;
 use smalti_core::runtime::Runtime;
 use smalti_core::{Network, NetworkBuilder, StoreId, unique_id};
 use smalti_sim::{AppResult, Simulation, check};
@@ -29,7 +30,7 @@ where
     for (place, (name, starts)) in (0..).zip(HOSTS.iter().zip(starts)) {
         let (key, app, starts) = (simulation.secret_key(name), app.clone(), *starts);
         let address = ([192, 168, 0, 1 + place], 4_400).into();
-        simulation = simulation.host_on_runtime(name, move |runtime: Arc<dyn Runtime>| {
+        simulation = simulation.host_on_runtime(name, move |runtime: Arc<dyn Backend>| {
             let (key, app) = (key.clone(), app.clone());
             async move {
                 let starts = runtime.now() + starts;
@@ -50,7 +51,7 @@ fn a_bootstrap_peer_that_is_known_by_its_id_alone_is_found() {
     let first = simulation.peer_id(READS[0]);
     let simulation = READS.iter().fold(simulation, |simulation, name| {
         let key = simulation.secret_key(name);
-        simulation.host_on_runtime(name, move |runtime: Arc<dyn Runtime>| {
+        simulation.host_on_runtime(name, move |runtime: Arc<dyn Backend>| {
             let key = key.clone();
             async move {
                 let mut builder =

@@ -20,10 +20,10 @@ use smalti_core::discovery::{Config, PeerAddr, SignedPeerEntry};
 use smalti_core::id::{Incarnation, NetworkId, Tag};
 use smalti_core::protocol::discovery::{MESSAGE_BYTES_MAX, Message, Priority};
 use smalti_core::runtime::{
-    Alpn, BiStream, Connection, Endpoint, EndpointConfig, RecvStream, SendStream, StreamError,
+    BiStream, Connection, Endpoint, EndpointConfig, RecvStream, SendStream, StreamError,
 };
 use smalti_core::wire::{
-    FrameBuffer, HELLO_LEN_MAX, Hello, WIRE_VERSIONS, append_frame, decode, encode_frame,
+    Alpn, FrameBuffer, HELLO_LEN_MAX, Hello, WIRE_VERSIONS, append_frame, decode, encode_frame,
 };
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{Instant, sleep, timeout};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use smalti_core::id::{Incarnation, PeerId, SecretKey};
-use smalti_core::protocol::discovery::PeerAddr;
 use smalti_core::time::WallTime;
+use smalti_core::wire::PeerAddr;
 use smalti_sim::NodeIndex;
 use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;

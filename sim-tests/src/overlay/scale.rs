@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use smalti_core::id::Tag;
 use smalti_core::protocol::discovery::{
-    Command, Config, Input, LocalChange, PeerAddr, RequestId, VerifiedEntry,
+    Command, Config, Input, LocalChange, RequestId, VerifiedEntry,
 };
 use smalti_core::protocol::tickets::{Mark, Marks, TicketClass};
+use smalti_core::wire::PeerAddr;
 use smalti_sim::NodeIndex;
 use smalti_sim::bare::World;
 use smalti_sim::faults::{FaultSchedule, Latency, LinkFaults};

@@ -19,10 +19,11 @@ use std::task::Poll;
 use bytes::Bytes;
 use smalti_core::id::SecretKey;
 use smalti_core::runtime::{
-    Alpn, BiStream, BoxFuture, Connection, DialError, Endpoint, EndpointConfig, RecvStream,
-    Runtime, SendStream, StreamError,
+    BiStream, BoxFuture, Connection, DialError, Endpoint, EndpointConfig, RecvStream, Runtime,
+    SendStream, StreamError,
 };
 use smalti_core::time::Duration;
+use smalti_core::wire::Alpn;
 
 /// Makes a test of each function of the suite; `$run` is a `fn(Case)` that runs it in some world.
 #[macro_export]

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::id::PeerId;
-use crate::protocol::discovery::{HostAddr, PeerAddr};
+use crate::wire::{HostAddr, PeerAddr};
 
 /// Addresses kept for one peer of each origin.
 const ADDRESSES_PER_PEER_MAX: usize = 8;

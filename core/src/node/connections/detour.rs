@@ -8,10 +8,10 @@ use tokio::sync::oneshot;
 
 use super::{Connections, LinkError};
 use crate::id::PeerId;
-use crate::node::link::Protocol;
-use crate::node::relays::Relaying;
-use crate::runtime::{Alpn, Connection, is_made_up};
+use crate::protocol::ways::{RELAY_ALPN, is_made_up};
+use crate::runtime::Connection;
 use crate::time::Duration;
+use crate::wire::Alpn;
 
 /// How long a peer is dialled before a relay is asked too. Where none leads to it, they are asked again each time that the time has doubled.
 const RELAY_AFTER: Duration = Duration::from_millis(500);
@@ -55,7 +55,7 @@ impl Connections {
     ) -> Result<Arc<dyn Connection>, LinkError> {
         let mut addresses = self.0.addresses.addresses(peer);
         let hosts = self.0.addresses.hosts(peer);
-        if protocol == Relaying::ALPN {
+        if protocol == RELAY_ALPN {
             // A relay tells others where it sees its nodes, so they must come to it straight.
             addresses.retain(|address| !is_made_up(address));
             return self.connect(Some(peer), addresses, &hosts, protocol).await;

@@ -7,10 +7,10 @@ use bytes::BytesMut;
 use super::LinkError;
 use crate::id::{Incarnation, NetworkId, PeerId};
 use crate::node::framed::{FrameReadError, FrameReader, write_all};
-use crate::runtime::{BiStream, Connection, ConnectionError, SendStream, Side, StreamError};
+use crate::runtime::{BiStream, Connection, ConnectionError, SendStream, StreamError};
 use crate::wire::{
-    HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, NetworkSecret, WIRE_VERSIONS, decode,
-    encode_frame,
+    HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, NetworkSecret, Side, WIRE_VERSIONS,
+    decode, encode_frame,
 };
 
 /// The identity that this node proves to its peers, and the secrets by which it lets them in.

@@ -26,11 +26,11 @@ use super::link::{Link, Protocol};
 use super::tasks::Tasks;
 use crate::id::{Incarnation, PeerId};
 use crate::protocol::crossing::{self, Verdict};
-use crate::protocol::discovery::{BootstrapPeer, PeerAddr};
-use crate::runtime::{Alpn, BiStream, Connection, ConnectionError, Endpoint};
+use crate::protocol::discovery::BootstrapPeer;
+use crate::runtime::{BiStream, Connection, ConnectionError, Endpoint};
 use crate::time::Duration;
 use crate::watch;
-use crate::wire::{CloseCode, HELLO_TIMEOUT};
+use crate::wire::{Alpn, CloseCode, HELLO_TIMEOUT, PeerAddr};
 
 /// Connections of peers that have not said hello yet. Beyond it new ones are closed at once.
 const UNADMITTED_MAX: usize = 1_024;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::{Connections, LinkError};
 use crate::id::PeerId;
-use crate::protocol::discovery::{ADDRESSES_MAX, HostAddr};
-use crate::runtime::{Alpn, Connection, DialError};
+use crate::runtime::{Connection, DialError};
 use crate::time::Duration;
+use crate::wire::{ADDRESSES_MAX, Alpn, HostAddr};
 
 /// How long a resolver may take.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);

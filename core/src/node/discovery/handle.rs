@@ -5,19 +5,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use tokio::sync::{broadcast, mpsc, oneshot};
 
+use super::renewal::{self, RenewalError};
+use super::wallet::{self, Audience, NotTaken, Wallet};
 use super::worker::Event as WorkerEvent;
 use crate::id::{PeerId, Tag};
 use crate::node::connections::{Connections, LinkError};
-use crate::node::events::listen;
+use crate::node::events::{EventsLagged, listen};
 use crate::node::tasks::Tasks;
-use crate::node::tickets::{self, Audience, NotTaken, RenewalError, Wallet, renewal};
 use crate::protocol::discovery::{
-    Catalog, Command, EntryError, Event, LocalChange, OneOrMany, PeerAddr, PeerEntry, RequestError,
+    Catalog, Command, EntryError, Event, LocalChange, OneOrMany, PeerEntry, RequestError,
     SignedPeerEntry, VerifiedEntry,
 };
 use crate::protocol::tickets::{Marks, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass};
 use crate::time::{Duration, Instant};
 use crate::watch;
+use crate::wire::PeerAddr;
 
 /// Finds the peers of a node. A clone is the same discovery.
 #[derive(Clone)]
@@ -216,7 +218,7 @@ impl Discovery {
         peer: PeerId,
         class: TicketClass,
     ) -> Result<Vec<Bytes>, LinkError> {
-        tickets::ask(&self.0.connections, peer, class).await
+        wallet::ask(&self.0.connections, peer, class).await
     }
 
     /// Takes in an entry that came another way than by the network, and passes it on.
@@ -388,11 +390,6 @@ impl CatalogWatch {
 /// What becomes known of peers, in order.
 #[derive(Debug)]
 pub struct Events(broadcast::Receiver<Event>);
-
-/// So many events came that the oldest were dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} events were dropped because they were not taken in time")]
-pub struct EventsLagged(pub u64);
 
 impl Events {
     /// The next event, or `None` once the node has shut down. Cancellation safe.

@@ -15,8 +15,8 @@ use crate::node::tasks::Tasks;
 use crate::protocol::discovery::{
     BootstrapPeer, Catalog, MESSAGE_BYTES_MAX, Message, SignedPeerEntry,
 };
-use crate::runtime::Alpn;
 use crate::watch;
+use crate::wire::Alpn;
 
 /// Messages between neighbours of the overlay.
 pub(crate) struct Gossip;

@@ -14,8 +14,8 @@ use crate::node::tasks::Tasks;
 use crate::protocol::discovery::{
     Catalog, MESSAGE_BYTES_MAX, SessionId, SignedPeerEntry, SyncMessage,
 };
-use crate::runtime::Alpn;
 use crate::watch;
+use crate::wire::Alpn;
 
 /// The exchange of catalogs.
 pub(crate) struct CatalogSync;

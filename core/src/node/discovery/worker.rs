@@ -13,15 +13,15 @@ use super::links::{Gossip, LinkId, Links};
 use super::sessions::{CatalogSync, Sessions};
 use crate::id::PeerId;
 use crate::node::connections::{Connections, Listener};
+use crate::node::discovery::wallet::Wallet;
 use crate::node::driver::{Host, drive};
 use crate::node::link::{Link, Protocol};
-use crate::node::relays::Reachable;
 use crate::node::tasks::Tasks;
-use crate::node::tickets::Wallet;
 use crate::protocol::discovery::{
     self as machine, BootstrapPeer, Catalog, Command, Config, Identity, Input, Message, Output,
     RequestError, RequestId, SessionId, SyncMessage,
 };
+use crate::protocol::ways::Reachable;
 use crate::time::{Duration, Instant, WallTime};
 use crate::watch;
 

@@ -19,7 +19,7 @@ use super::handler::CallContext;
 use crate::datum::Datum;
 use crate::id::{Digest, FunctionId, Incarnation, PeerId};
 use crate::node::connections::LinkError;
-use crate::node::metrics::{FunctionMeter, Served};
+use crate::node::meters::{FunctionMeter, Served};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Gate, TicketValidator, Validators};
 use crate::protocol::discovery::{Catalog, PeerEntry};

@@ -16,7 +16,7 @@ use crate::id::{Digest, FunctionId};
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::{Discovery, Error as DiscoveryError};
 use crate::node::link::{Link, Protocol};
-use crate::node::metrics::{FunctionMeters, FunctionMetrics};
+use crate::node::meters::{FunctionMeters, FunctionMetrics};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gates;
 use crate::protocol::discovery::LocalChange;
@@ -24,8 +24,8 @@ use crate::protocol::functions::outcomes::Outcomes;
 use crate::protocol::functions::{
     CALL_LEN_MAX, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, Offered, Refusal,
 };
-use crate::runtime::Alpn;
 use crate::time::Duration;
+use crate::wire::Alpn;
 
 /// The pause after the catalog has not taken what the node serves.
 const ANNOUNCE_AGAIN_AFTER: Duration = Duration::from_secs(5);

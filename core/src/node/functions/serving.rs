@@ -19,7 +19,7 @@ use crate::datum::Datum;
 use crate::id::{Digest, FunctionId, PeerId};
 use crate::node::connections::LinkError;
 use crate::node::link::{LinkReceiver, LinkSender};
-use crate::node::metrics::{FunctionMeter, Served};
+use crate::node::meters::{FunctionMeter, Served};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;
 use crate::protocol::functions::outcomes::{Known, Outcomes};

@@ -15,7 +15,7 @@ use super::view::GroupStatus;
 use super::worker::{Ended, Parts, Worker};
 use crate::id::{GroupId, Incarnation};
 use crate::node::events::BACKLOG;
-use crate::node::metrics::GroupMeter;
+use crate::node::meters::GroupMeter;
 use crate::node::store::GroupStore;
 use crate::node::tickets::{Gate, Validators};
 use crate::node::watched::Watched;

@@ -15,9 +15,9 @@ use crate::node::framed::{FrameReadError, FrameReader};
 use crate::node::link::{Link, Protocol, closed_for_long};
 use crate::node::tasks::Tasks;
 use crate::protocol::bonds::{FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId};
-use crate::runtime::{Alpn, ConnectionError, SendStream, StreamError};
+use crate::runtime::{ConnectionError, SendStream, StreamError};
 use crate::time::Duration;
-use crate::wire::CloseCode;
+use crate::wire::{Alpn, CloseCode};
 
 /// How long opening a link may take, the dial and a stream that the peer has no room for together.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

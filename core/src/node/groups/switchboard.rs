@@ -33,10 +33,9 @@ use crate::protocol::discovery::Catalog;
 use crate::protocol::group::{Former, Reply};
 use crate::protocol::keys::{GroupKey, WriteAccess};
 use crate::protocol::tickets::GateId;
-use crate::runtime::Side;
 use crate::time::Instant;
 use crate::watch;
-use crate::wire::{self, CloseCode};
+use crate::wire::{self, CloseCode, Side};
 
 /// Groups that a node answers for though it has left them, at most.
 const FORMERS_MAX: usize = 64;

@@ -25,7 +25,7 @@ use super::switchboard::{Outgoing, Switchboard};
 use super::view::GroupStatus;
 use super::waiting::Wait;
 use crate::id::{GroupId, Incarnation, PeerId};
-use crate::node::metrics::{GroupMeter, Leader};
+use crate::node::meters::{GroupMeter, Leader};
 use crate::node::store::GroupStore;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;

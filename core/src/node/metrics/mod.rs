@@ -3,27 +3,19 @@
 //! Each node has its own metrics: several share a process. Code on hot paths counts by atomic additions alone; all else is read when
 //! somebody asks.
 
-mod functions;
-mod histogram;
-mod streams;
-
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-pub(crate) use self::functions::{FunctionMeter, FunctionMeters};
-pub use self::functions::{FunctionMetrics, Served};
-pub use self::histogram::Durations;
-pub(crate) use self::histogram::Histogram;
-pub use self::streams::{Direction, Kept, StreamMetrics};
-pub(crate) use self::streams::{StreamMeter, StreamMeters};
 use super::connections::Connections;
 use super::discovery::Discovery;
 use super::functions::Functions;
-use super::groups::{GroupStatus, Groups};
+pub use super::groups::GroupMetrics;
+use super::groups::Groups;
+pub use super::meters::{Direction, Durations, FunctionMetrics, Kept, Served, StreamMetrics};
 use super::store::Store;
 use super::streams::Streams;
-use crate::id::{GroupId, NetworkId, PeerId};
-use crate::time::{Duration, Instant};
+use crate::id::{NetworkId, PeerId};
+use crate::time::Duration;
 
 /// A node's metrics, to be [read](Self::read) at any moment. A clone is the same node's; none keeps the node alive.
 #[derive(Clone)]
@@ -61,58 +53,6 @@ pub struct Reading {
     pub groups: Vec<GroupMetrics>,
     /// The functions that the node has served or called.
     pub functions: Vec<FunctionMetrics>,
-}
-
-/// How a node stands in one of its groups, and what it has measured there.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct GroupMetrics {
-    /// The group.
-    pub group: GroupId,
-    /// The name that the application has given it, or the short form of its id.
-    pub name: Arc<str>,
-    /// Where the node stands.
-    pub status: GroupStatus,
-    /// How long commands of this node took, from when they were sent until they were applied here.
-    pub commands: Durations,
-    /// How long strong reads of this node took.
-    pub strong_reads: Durations,
-    /// How long this node knew of no leader, each time that there was none.
-    pub elections: Durations,
-}
-
-/// What a node measures in a group.
-#[derive(Debug, Default)]
-pub(crate) struct GroupMeter {
-    pub(crate) commands: Histogram,
-    pub(crate) strong_reads: Histogram,
-    pub(crate) elections: Histogram,
-}
-
-/// Measures how long a node knows of no leader of a group.
-#[derive(Debug, Default)]
-pub(crate) enum Leader {
-    /// It has not known of any yet.
-    #[default]
-    Never,
-    Known,
-    /// It has known of none since then.
-    Lost(Instant),
-}
-
-impl Leader {
-    /// Takes note of whether the node knows of a leader now.
-    pub(crate) fn update(&mut self, now: Instant, is_known: bool, meter: &GroupMeter) {
-        match (&self, is_known) {
-            (Self::Known, false) => *self = Self::Lost(now),
-            (Self::Lost(since), true) => {
-                meter.elections.record(now.since(*since), 1);
-                *self = Self::Known;
-            }
-            (Self::Never, true) => *self = Self::Known,
-            _ => {}
-        }
-    }
 }
 
 impl Metrics {

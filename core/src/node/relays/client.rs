@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::{EXTENSION, Message, RELAYS_KEPT, Reachable, RelayMode, Relaying, Told};
+use super::{Message, RELAYS_KEPT, RelayMode, Relaying, Told};
 use crate::id::PeerId;
 use crate::node::connections::{Connections, Detour};
 use crate::node::discovery::Discovery;
 use crate::node::tasks::Tasks;
 use crate::protocol::discovery::{Catalog, LocalChange, Selection};
-use crate::runtime::{Endpoint, Way, is_made_up};
+use crate::protocol::ways::{Reachable, Way, is_made_up};
+use crate::runtime::Endpoint;
 use crate::time::Duration;
 
 /// How long a relay has to answer.
@@ -167,7 +168,7 @@ impl Relays {
     }
 
     async fn say(&self, said: &Reachable) {
-        let change = LocalChange::SetExtension(EXTENSION, said.to_bytes());
+        let change = LocalChange::SetExtension(Reachable::EXTENSION, said.to_bytes());
         if let Err(error) = self.discovery.change(change).await {
             tracing::debug!(%error, "the relays of this node are not announced");
         }

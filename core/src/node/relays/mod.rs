@@ -15,19 +15,14 @@ mod server;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::client::Relays;
 pub(super) use self::server::serve;
 use super::link::Protocol;
 use crate::id::PeerId;
-use crate::protocol::discovery::PeerEntry;
-use crate::runtime::{Alpn, Route};
-use crate::wire;
-
-/// The number under which a node says in its entry how it can be reached.
-pub(super) const EXTENSION: u16 = 1;
+use crate::protocol::ways::{RELAY_ALPN, Route};
+use crate::wire::Alpn;
 
 /// A node keeps links with so many relays.
 const RELAYS_KEPT: usize = 2;
@@ -36,7 +31,7 @@ const RELAYS_KEPT: usize = 2;
 pub(crate) struct Relaying;
 
 impl Protocol for Relaying {
-    const ALPN: Alpn = Alpn::new("/smalti/relay/1");
+    const ALPN: Alpn = RELAY_ALPN;
     const MESSAGE_LEN_MAX: usize = 1 << 10;
     type Message = Message;
 }
@@ -84,28 +79,5 @@ impl RelayMode {
             Self::Only(relays) => relays.contains(relay),
             Self::Disabled => false,
         }
-    }
-}
-
-/// How a node can be reached, as its entry says.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Reachable {
-    /// It relays for others.
-    pub(super) relays: bool,
-    /// It can be reached through these.
-    pub(super) through: BTreeSet<PeerId>,
-    /// All of them see it here, which is none of its own addresses: some routers and clouds lead others from there to the node.
-    pub(super) seen: Option<SocketAddr>,
-}
-
-impl Reachable {
-    /// What `entry` says; nothing where it cannot be read.
-    pub(super) fn of(entry: &PeerEntry) -> Self {
-        entry.extension(EXTENSION)
-    }
-
-    pub(super) fn to_bytes(&self) -> Bytes {
-        let bytes = wire::encode(self);
-        bytes.expect("ids can always be encoded").into()
     }
 }

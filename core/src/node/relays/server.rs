@@ -13,7 +13,8 @@ use crate::id::PeerId;
 use crate::node::connections::Listener;
 use crate::node::link::Link;
 use crate::node::tasks::Tasks;
-use crate::runtime::{Connection, Endpoint, Route, is_made_up};
+use crate::protocol::ways::{Route, is_made_up};
+use crate::runtime::{Connection, Endpoint};
 use crate::time::Duration;
 
 /// Nodes that can be reached through this one. More look for another relay.

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use self::round::Job;
 use self::write_queue::{Request, WriteQueue};
-use super::metrics::Durations;
+use super::meters::Durations;
 use super::tasks::Tasks;
 use crate::id::GroupId;
 use crate::protocol::consensus::{Recovered, Storage, StorageError, Write, WriteId};

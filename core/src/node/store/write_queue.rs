@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::Done;
 use super::round::{Job, Reply, close, round};
 use crate::id::GroupId;
-use crate::node::metrics::{Durations, Histogram};
+use crate::node::meters::{Durations, Histogram};
 use crate::node::tasks::{Running, Tasks};
 use crate::protocol::consensus::{Recovered, Storage, StorageError};
 use crate::runtime::Runtime;

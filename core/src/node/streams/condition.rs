@@ -321,7 +321,7 @@ mod tests {
 
     use super::*;
     use crate::id::{NetworkId, PeerId};
-    use crate::protocol::discovery::PeerAddr;
+    use crate::wire::PeerAddr;
 
     fn entry(n: u8, tags: &[&str]) -> Arc<PeerEntry> {
         let address = PeerAddr::new(PeerId::from_bytes([n; 32]), Vec::new());

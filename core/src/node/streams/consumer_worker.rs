@@ -17,7 +17,7 @@ use crate::id::PeerId;
 use crate::node::connections::Connections;
 use crate::node::discovery::{CatalogWatch, Discovery};
 use crate::node::driver::{Host, drive};
-use crate::node::metrics::StreamMeter;
+use crate::node::meters::StreamMeter;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Decisions, Gate, changes};
 use crate::node::watched::Watched;

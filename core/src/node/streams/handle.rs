@@ -30,7 +30,7 @@ use crate::node::connections::{Connections, LinkError, Listener};
 use crate::node::discovery::{Discovery, Error as DiscoveryError};
 use crate::node::events::BACKLOG;
 use crate::node::link::{Link, Protocol};
-use crate::node::metrics::{Direction, StreamMeters, StreamMetrics};
+use crate::node::meters::{Direction, StreamMeters, StreamMetrics};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Gate, Gates};
 use crate::node::watched::Watched;
@@ -41,10 +41,10 @@ use crate::protocol::streams::{
     STREAMS_ALPN, Subscribe, SubscribeFrom, consumer as consumer_machine,
     producer as producer_machine,
 };
-use crate::runtime::{Alpn, Disk};
+use crate::runtime::Disk;
 use crate::schema::{Difference, Schema};
 use crate::time::Duration;
-use crate::wire::{CloseCode, decode};
+use crate::wire::{Alpn, CloseCode, decode};
 
 /// Streams that peers have opened and not been answered on. Beyond it they wait.
 const UNANSWERED_MAX: usize = 1_024;

@@ -26,7 +26,7 @@ use super::undelivered::{self, UndeliveredSink};
 use crate::datum::{Datum, decode_by};
 use crate::id::{PeerId, StreamId};
 use crate::node::events::Events;
-use crate::node::metrics::Kept;
+use crate::node::meters::Kept;
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::node::watched::Watched;
 use crate::protocol::discovery::PeerEntry;

@@ -20,7 +20,7 @@ use crate::node::connections::Lease;
 use crate::node::discovery::{CatalogWatch, Discovery};
 use crate::node::driver::{Host, drive};
 use crate::node::framed::FrameReader;
-use crate::node::metrics::StreamMeter;
+use crate::node::meters::StreamMeter;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;
 use crate::protocol::discovery::Catalog;

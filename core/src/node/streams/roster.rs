@@ -9,7 +9,7 @@ use im::OrdMap;
 use im::ordmap::DiffItem;
 
 use crate::id::PeerId;
-use crate::node::metrics::StreamMeter;
+use crate::node::meters::StreamMeter;
 use crate::protocol::discovery::{Catalog, PeerEntry};
 use crate::schema::Difference;
 use crate::time::{Duration, Instant};

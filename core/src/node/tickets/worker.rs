@@ -13,10 +13,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::gate::{Decisions, Gates, Validators};
 use super::validator::{Holder, InvalidTicket, TicketValidator};
-use super::wallet;
 use crate::id::PeerId;
 use crate::node::connections::Connections;
-use crate::node::discovery::Discovery;
+use crate::node::discovery::{Discovery, wallet};
 use crate::node::driver::{Host, drive};
 use crate::node::tasks::Tasks;
 use crate::protocol::discovery::{Catalog, Event as Notice};

@@ -8,9 +8,8 @@ use bytes::Bytes;
 use super::messages::Frame;
 use crate::id::{GroupId, Incarnation, PeerId};
 use crate::protocol::keys::{GroupKey, WriteAccess};
-use crate::runtime::Side;
 use crate::time::{Duration, Instant};
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, Side};
 
 /// Names a link of this node. Chosen by the driver, never twice the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -13,9 +13,8 @@ use super::proof::{Ends, Proof};
 use crate::id::{GroupId, PeerId, Signature};
 use crate::protocol::crossing::Candidate;
 use crate::protocol::mutant;
-use crate::runtime::Side;
 use crate::time::{Duration, Instant};
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, Side};
 
 /// Offers that lead to nothing, within the time after which a silent peer is given up. A peer that makes more breaks
 /// the protocol.

@@ -18,9 +18,8 @@ use crate::id::{GroupId, PeerId};
 use crate::protocol::Machine;
 use crate::protocol::crossing::{self, Candidate, Verdict};
 use crate::protocol::keys::{GroupKey, WriteAccess};
-use crate::runtime::Side;
 use crate::time::Instant;
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, Side};
 
 /// Links of peers with which this node shares no group, as far as it knows. Beyond it new ones are closed at once.
 pub(super) const GUESTS_MAX: usize = 256;

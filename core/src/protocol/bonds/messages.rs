@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::proof::Proof;
 use crate::id::{GroupId, Signature};
-use crate::runtime::Alpn;
-use crate::wire::{CloseCode, FRAME_HEADER_LEN, encode_into};
+use crate::wire::{Alpn, CloseCode, FRAME_HEADER_LEN, encode_into};
 
 /// The protocol of links between members of groups.
 pub const GROUPS_ALPN: Alpn = Alpn::new("/smalti/groups/1");

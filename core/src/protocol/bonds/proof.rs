@@ -6,7 +6,7 @@ use zeroize::Zeroizing;
 
 use crate::id::{GroupId, PeerId, SecretKey, Signature};
 use crate::protocol::keys::{GroupKey, WriteAccess, WriteVerifier};
-use crate::runtime::Side;
+use crate::wire::Side;
 
 /// A proof, as it is sent.
 pub type Proof = [u8; 32];

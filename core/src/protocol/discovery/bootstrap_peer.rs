@@ -6,9 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::host_addr::HostAddr;
-use super::peer_addr::{ParsePeerAddrError, PeerAddr, parse_addresses};
 use crate::id::{Digest, PeerId};
+use crate::wire::{HostAddr, ParsePeerAddrError, PeerAddr, parse_addresses};
 
 /// A peer to join through.
 ///

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::bootstrap_peer::BootstrapPeer;
 use super::entry::TAGS_MAX;
-use super::peer_addr::PeerAddr;
 use crate::id::Tag;
+use crate::wire::PeerAddr;
 
 /// The most bootstrap peers that a configuration may name.
 pub const BOOTSTRAP_MAX: usize = 64;

@@ -7,10 +7,10 @@ use rand_chacha::ChaCha8Rng;
 
 use super::io::Output;
 use super::messages::Message;
-use super::peer_addr::PeerAddr;
 use super::records::Records;
 use crate::id::PeerId;
 use crate::time::{Duration, Instant};
+use crate::wire::PeerAddr;
 
 pub(super) struct Context<'a> {
     pub(super) now: Instant,

@@ -15,14 +15,13 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::bounded;
-use super::peer_addr::{ADDRESSES_MAX, PeerAddr};
 use crate::id::{
     Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey, Signature, StreamId, Tag,
 };
 use crate::protocol::tickets::{Marks, TicketClass};
 use crate::time::{Duration, WallTime};
 use crate::wire;
+use crate::wire::{ADDRESSES_MAX, PeerAddr, bounded_list};
 
 /// Version of the entry's format.
 pub const PROTOCOL_VERSION: u16 = 1;
@@ -117,7 +116,7 @@ pub struct PeerEntry {
 /// The part of an entry that changes only when the node does, not when it repeats itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Content {
-    #[serde(deserialize_with = "bounded::vec::<_, _, ADDRESSES_MAX>")]
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, ADDRESSES_MAX>")]
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) tags: BTreeSet<Tag>,
     pub(super) streams: BTreeMap<StreamId, StreamInfo>,

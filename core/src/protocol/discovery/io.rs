@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::entry::{EntryError, GroupInfo, PeerEntry, StreamInfo, VerifiedEntry};
 use super::messages::{Message, SyncMessage};
-use super::peer_addr::PeerAddr;
 use crate::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag};
 use crate::time::{Duration, WallTime};
+use crate::wire::PeerAddr;
 
 /// The node's own identity, given to the machine at its start.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct Identity {
     pub secret_key: SecretKey,
     /// This run of it.
     pub incarnation: Incarnation,
-    /// Where it may be reached; what exceeds [`ADDRESSES_MAX`](super::ADDRESSES_MAX) is left out.
+    /// Where it may be reached; what exceeds [`ADDRESSES_MAX`](crate::wire::ADDRESSES_MAX) is left out.
     pub addresses: Vec<SocketAddr>,
     /// What the wall clock reads at the start.
     pub wall: WallTime,

@@ -7,12 +7,11 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
 use super::catalog::Catalog;
 use super::entry::{ENTRY_BYTES_MAX, EntryError, EntryVersion, SignedPeerEntry, VerifiedEntry};
-use super::peer_addr::PeerAddr;
 use super::range::{Fingerprint, PARTS, Range};
 use crate::id::PeerId;
+use crate::wire::{PeerAddr, bounded_list};
 
 /// The most bytes that an encoded message may have. Senders aim at [`MESSAGE_BYTES_AIM`].
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
@@ -85,40 +84,40 @@ pub enum Message<E = VerifiedEntry> {
     /// Offers peers, on a random walk.
     Shuffle {
         /// The nodes behind it, its origin first.
-        #[serde(deserialize_with = "bounded::vec::<_, _, WALK_MAX>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, WALK_MAX>")]
         path: Vec<PeerId>,
         /// Steps left.
         ttl: u8,
         /// The peers offered.
-        #[serde(deserialize_with = "bounded::vec::<_, _, SHUFFLE_MAX>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, SHUFFLE_MAX>")]
         peers: Vec<PeerAddr>,
     },
     /// Answers [`Message::Shuffle`], back along its path.
     ShuffleReply {
         /// The nodes still ahead, the last one first to be visited.
-        #[serde(deserialize_with = "bounded::vec::<_, _, WALK_MAX>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, WALK_MAX>")]
         path: Vec<PeerId>,
         /// The peers offered in return.
-        #[serde(deserialize_with = "bounded::vec::<_, _, SHUFFLE_MAX>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, SHUFFLE_MAX>")]
         peers: Vec<PeerAddr>,
     },
     /// Entries, pushed along the tree.
     Gossip {
         /// The entries.
-        #[serde(deserialize_with = "bounded::vec::<_, _, LIST_MAX>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
         #[serde(bound(deserialize = "E: Deserialize<'de>"))]
         records: Vec<Aged<E>>,
     },
     /// Says what the sender has, beside the tree.
     IHave {
         /// The entries it has.
-        #[serde(deserialize_with = "bounded::vec::<_, _, LIST_MAX>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
         entries: Vec<EntryId>,
     },
     /// Asks for entries that were announced and did not come, and takes the link into the tree.
     Graft {
         /// Whose entries.
-        #[serde(deserialize_with = "bounded::vec::<_, _, LIST_MAX>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
         peers: Vec<PeerId>,
     },
     /// Takes the link out of the tree: what came over it had come already.
@@ -133,13 +132,13 @@ pub enum Message<E = VerifiedEntry> {
 pub struct SyncMessage<E = VerifiedEntry> {
     /// What the sender has; the receiver answers where it has something else. Ranges ascend and do not
     /// overlap within a turn, so that answering costs the receiver no more than its catalog is long.
-    #[serde(deserialize_with = "bounded::vec::<_, _, LIST_MAX>")]
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
     pub(super) questions: Vec<Question>,
     /// Entries that the sender asks for.
-    #[serde(deserialize_with = "bounded::vec::<_, _, LIST_MAX>")]
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
     pub(super) wants: Vec<PeerId>,
     /// Entries that the receiver lacks.
-    #[serde(deserialize_with = "bounded::vec::<_, _, LIST_MAX>")]
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
     #[serde(bound(deserialize = "E: Deserialize<'de>"))]
     pub(super) records: Vec<Aged<E>>,
     /// Whether the turn goes on in another message.
@@ -161,7 +160,7 @@ pub(super) enum Question {
         /// Where.
         range: Range,
         /// The sums, by the next half byte of the ids.
-        #[serde(deserialize_with = "bounded::vec::<_, _, PARTS>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, PARTS>")]
         parts: Vec<Fingerprint>,
     },
     /// All of it, in the order of ids.
@@ -169,7 +168,7 @@ pub(super) enum Question {
         /// Where.
         range: Range,
         /// What is there.
-        #[serde(deserialize_with = "bounded::vec::<_, _, LIST_MAX>")]
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, LIST_MAX>")]
         items: Vec<ListItem>,
     },
 }

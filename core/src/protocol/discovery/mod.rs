@@ -4,19 +4,16 @@
 //! self-repairing overlay, and keeps the others' entries in its [`Catalog`].
 
 mod bootstrap_peer;
-mod bounded;
 mod catalog;
 mod clock;
 mod config;
 mod context;
 mod entry;
-mod host_addr;
 mod io;
 mod machine;
 mod messages;
 mod overlay;
 mod own;
-mod peer_addr;
 mod range;
 mod records;
 mod rtt;
@@ -31,7 +28,6 @@ pub use entry::{
     PROTOCOL_VERSION, PeerEntry, STREAMS_MAX, SignedPeerEntry, Status, StreamInfo, TAGS_MAX,
     VerifiedEntry,
 };
-pub use host_addr::{HostAddr, ParseHostAddrError};
 pub use io::{
     Command, Event, Identity, Input, LocalChange, Output, Refusal, RequestError, RequestId,
     SessionId, SyncFailure,
@@ -41,7 +37,6 @@ pub use messages::{
     Aged, EntryId, LIST_MAX, MESSAGE_BYTES_AIM, MESSAGE_BYTES_MAX, Message, MessageError, Priority,
     SHUFFLE_MAX, SyncMessage, WALK_MAX,
 };
-pub use peer_addr::{ADDRESSES_MAX, ParsePeerAddrError, PeerAddr};
 pub use range::{Fingerprint, Range};
 pub(crate) use selection::Selection;
 

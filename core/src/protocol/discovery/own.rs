@@ -7,9 +7,9 @@ use super::entry::{
     Content, EntryError, EntryVersion, PROTOCOL_VERSION, PeerEntry, Status, VerifiedEntry,
 };
 use super::io::{Identity, LocalChange};
-use super::peer_addr::{ADDRESSES_MAX, PeerAddr};
 use crate::id::{Incarnation, NetworkId, PeerId, SecretKey};
 use crate::time::{Duration, Instant, WallTime};
+use crate::wire::{ADDRESSES_MAX, PeerAddr};
 
 /// How long after moving above a foreign entry of its own key a node may do so again, at first.
 const RAISE_BACKOFF_MIN: Duration = Duration::from_secs(1);

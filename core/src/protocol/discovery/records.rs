@@ -16,9 +16,9 @@ use super::config::Config;
 use super::entry::{EntryVersion, PeerEntry, VerifiedEntry};
 use super::io::Refusal;
 use super::messages::{Aged, EntryId};
-use super::peer_addr::PeerAddr;
 use crate::id::{Incarnation, NetworkId, PeerId};
 use crate::time::{Duration, Instant, WallTime};
+use crate::wire::PeerAddr;
 
 /// The most peers in a catalog, tombstones included.
 pub(super) const PEERS_MAX: usize = 65_536;

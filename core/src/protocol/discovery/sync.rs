@@ -15,11 +15,11 @@ use super::messages::{
     Aged, EntryId, LIST_MAX, ListItem, MESSAGE_BYTES_AIM, Question, SyncMessage,
 };
 use super::overlay::broadcast::record_len;
-use super::peer_addr::PeerAddr;
 use super::range::{Fingerprint, PARTS, Range};
 use super::records::PEERS_MAX;
 use crate::id::PeerId;
 use crate::time::{Duration, Instant};
+use crate::wire::PeerAddr;
 
 /// Ranges with no more entries than this are listed, not split.
 const LISTED_MAX: u32 = 8;

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::datum::{Datum, DecodeError};
 use crate::id::{Digest, FunctionId, Incarnation};
 use crate::protocol::discovery::PeerEntry;
-use crate::runtime::Alpn;
 use crate::schema::{Difference, Schema};
 use crate::time::Duration;
 use crate::wire;
+use crate::wire::Alpn;
 
 /// The protocol of calls.
 pub const FUNCTIONS_ALPN: Alpn = Alpn::new("/smalti/functions/1");

@@ -5,9 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Criteria;
 use crate::id::{Digest, StreamId, UniqueId};
-use crate::runtime::Alpn;
 use crate::schema::{Difference, SCHEMA_LEN_MAX};
-use crate::wire::CloseCode;
+use crate::wire::{Alpn, CloseCode};
 
 /// The protocol of subscriptions.
 pub const STREAMS_ALPN: Alpn = Alpn::new("/smalti/streams/1");

@@ -26,7 +26,7 @@ pub use machine::{Decision, GateId, Input, Machine, Output, Shown};
 use serde::{Deserialize, Serialize};
 pub use ticket::{Expiration, Mark, Marks, Ticket, TicketClass};
 
-use crate::runtime::Alpn;
+use crate::wire::Alpn;
 
 /// The protocol by which tickets are shown.
 pub const TICKETS_ALPN: Alpn = Alpn::new("/smalti/tickets/1");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use smalti_core::NetworkBuilder;
 use smalti_core::id::{GroupId, Incarnation, SecretKey};
-use smalti_core::network::Error;
+use smalti_core::network::{Backend, Error};
 use smalti_core::protocol::consensus::{HardState, Runs, Storage, StorageError, Term, Write};
 use smalti_core::runtime::{Clock, Runtime, run_blocking};
 use smalti_core::time::Instant;
@@ -33,12 +33,12 @@ fn write(boot: u64) -> Write {
 
 /// A store, used as a node's worker uses it.
 struct Store {
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<dyn Backend>,
     storage: Option<Box<dyn Storage>>,
 }
 
 impl Store {
-    async fn open(runtime: &Arc<dyn Runtime>) -> Result<Self, StorageError> {
+    async fn open(runtime: &Arc<dyn Backend>) -> Result<Self, StorageError> {
         let opened = runtime
             .open_store("data".into(), "stores".into(), None)
             .await?;
@@ -233,7 +233,7 @@ fn a_full_disk_takes_nothing_more_and_says_so() {
 }
 
 /// Has something done where it may block, when it is dropped.
-struct LastWish(Arc<dyn Runtime>, Arc<AtomicBool>);
+struct LastWish(Arc<dyn Backend>, Arc<AtomicBool>);
 
 impl Drop for LastWish {
     fn drop(&mut self) {
@@ -268,7 +268,7 @@ fn nothing_is_done_for_a_host_that_has_crashed() {
 }
 
 async fn node(
-    runtime: &Arc<dyn Runtime>,
+    runtime: &Arc<dyn Backend>,
     key: Option<&str>,
 ) -> Result<smalti_core::Network, Error> {
     let builder = NetworkBuilder::new("data").with_data_dir("data");

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smalti_core::id::SecretKey;
+use smalti_core::network::Backend;
 use smalti_core::runtime::{
-    Alpn, Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig, Runtime,
+    Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig, Runtime,
 };
 use smalti_core::time::Instant;
-use smalti_core::wire::CloseCode;
+use smalti_core::wire::{Alpn, CloseCode};
 
 pub(super) use self::nodes::nodes;
 use super::places::first_address_of;
@@ -33,7 +34,7 @@ fn address(host: u32) -> SocketAddr {
     SocketAddr::new(first_address_of(NodeIndex(host)), PORT)
 }
 
-async fn bind(runtime: &dyn Runtime, host: u32) -> Arc<dyn Endpoint> {
+async fn bind(runtime: &dyn Backend, host: u32) -> Arc<dyn Endpoint> {
     let config = EndpointConfig {
         secret_key: key(host),
         addresses: vec![address(host)],
@@ -53,7 +54,7 @@ async fn sleep(runtime: &dyn Clock, duration: Duration) {
 }
 
 /// Answers all streams of all connections with what they say.
-async fn echo(runtime: Arc<dyn Runtime>, host: u32) -> AppResult {
+async fn echo(runtime: Arc<dyn Backend>, host: u32) -> AppResult {
     let endpoint = bind(&*runtime, host).await;
     while let Some(connection) = endpoint.accept().await {
         let spawner = runtime.clone();
@@ -105,7 +106,7 @@ async fn ask(
 }
 
 /// Asks host 0 `rounds` times, dialling again whenever the connection is lost.
-async fn insist(runtime: Arc<dyn Runtime>, host: u32, rounds: usize) -> AppResult {
+async fn insist(runtime: Arc<dyn Backend>, host: u32, rounds: usize) -> AppResult {
     let endpoint = bind(&*runtime, host).await;
     let mut done = 0;
     while done < rounds {
@@ -320,7 +321,7 @@ fn dials_fail_with_the_error_of_the_contract() {
     });
 }
 
-fn serve(runtime: &Arc<dyn Runtime>, host: u32) -> std::future::Ready<AppResult> {
+fn serve(runtime: &Arc<dyn Backend>, host: u32) -> std::future::Ready<AppResult> {
     let echo = echo(runtime.clone(), host);
     runtime.spawn(
         "echo",
@@ -330,7 +331,7 @@ fn serve(runtime: &Arc<dyn Runtime>, host: u32) -> std::future::Ready<AppResult>
 }
 
 /// Tries, when it is dropped, to tell the world.
-struct LastWords(Arc<dyn Runtime>, Arc<dyn Connection>, Arc<AtomicU64>);
+struct LastWords(Arc<dyn Backend>, Arc<dyn Connection>, Arc<AtomicU64>);
 
 impl Drop for LastWords {
     fn drop(&mut self) {
@@ -611,7 +612,7 @@ fn what_the_seed_does_not_decide_is_found_by_running_twice() {
 fn seeds_differ_by_label_count_host_and_life() {
     let seeds = Arc::new(Mutex::new(Vec::new()));
     let noted = seeds.clone();
-    let app = move |runtime: Arc<dyn Runtime>| {
+    let app = move |runtime: Arc<dyn Backend>| {
         let mut noted = noted.lock().unwrap();
         noted.push(runtime.seed("x"));
         noted.push(runtime.seed("x"));

@@ -8,11 +8,11 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use smalti_core::id::PeerId;
 use smalti_core::runtime::{
-    Alpn, BiStream, BoxFuture, Connection, ConnectionError, RecvStream, SendDatagramError,
-    SendStream, Side, StreamError,
+    BiStream, BoxFuture, Connection, ConnectionError, RecvStream, SendDatagramError, SendStream,
+    StreamError,
 };
 use smalti_core::time::Duration;
-use smalti_core::wire::CloseCode;
+use smalti_core::wire::{Alpn, CloseCode, Side};
 use tokio::sync::Notify;
 
 use super::{Shared, Waiting, wait_for};

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use smalti_core::id::PeerId;
-use smalti_core::runtime::{Alpn, BoxFuture, Connection, DialError, Endpoint, Ways};
-use smalti_core::wire::CloseCode;
+use smalti_core::runtime::{BoxFuture, Connection, DialError, Endpoint, Ways};
+use smalti_core::wire::{Alpn, CloseCode};
 use tokio::sync::oneshot;
 
 use super::connection::{Held, SimConnection};

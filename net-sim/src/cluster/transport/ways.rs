@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::Rng as _;
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::ways::{HEADER_LEN, Incoming, Outgoing, Table};
-use smalti_core::runtime::{Route, Way, Ways, is_made_up};
+use smalti_core::protocol::ways::{HEADER_LEN, Incoming, Outgoing, Route, Table, Way, is_made_up};
+use smalti_core::runtime::Ways;
 use smalti_core::time::Instant;
 
 use super::{Shared, State};

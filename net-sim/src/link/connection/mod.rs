@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smalti_core::id::{Digest, PeerId};
-use smalti_core::runtime::{ConnectionError, SendDatagramError, Side, StreamError};
+use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
 use smalti_core::time::Instant;
-use smalti_core::wire::CloseCode;
+use smalti_core::wire::{CloseCode, Side};
 
 use self::recovery::REORDERING_PACKETS;
 use super::packet::{

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smalti_core::id::{Digest, PeerId};
-use smalti_core::runtime::Side;
 use smalti_core::time::Instant;
-use smalti_core::wire::CloseCode;
+use smalti_core::wire::{CloseCode, Side};
 
 use super::super::CONNECTIONS_MAX;
 use super::super::connection::Connection;

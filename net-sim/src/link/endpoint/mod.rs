@@ -14,9 +14,9 @@ use handshake::{DIAL_AGAIN, Dial, HalfOpen};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use smalti_core::id::PeerId;
-use smalti_core::runtime::{ConnectionError, SendDatagramError, Side, StreamError};
+use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
 use smalti_core::time::Instant;
-use smalti_core::wire::CloseCode;
+use smalti_core::wire::{CloseCode, Side};
 
 use super::HANDSHAKE_TIMEOUT;
 use super::connection::{Connection, Notice};

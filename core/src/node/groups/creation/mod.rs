@@ -26,10 +26,11 @@ use crate::node::store::Store;
 use crate::node::tasks::Tasks;
 use crate::protocol::consensus::{Answer, Statement, Verdict};
 use crate::protocol::creation::Decider;
-use crate::protocol::discovery::{BootstrapPeer, PeerAddr};
-use crate::runtime::{Alpn, Nearby};
+use crate::protocol::discovery::BootstrapPeer;
+use crate::runtime::Nearby;
 use crate::time::Duration;
 use crate::watch;
+use crate::wire::{Alpn, PeerAddr};
 
 /// How long it may take to find out who answers at an address. Shorter than whoever asks this node waits for its answer.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);

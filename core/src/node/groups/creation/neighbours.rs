@@ -17,10 +17,11 @@ use super::EXTENSION;
 use crate::id::PeerId;
 use crate::node::discovery::Discovery;
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{Catalog, LocalChange, PeerAddr, PeerEntry};
+use crate::protocol::discovery::{Catalog, LocalChange, PeerEntry};
 use crate::runtime::Nearby;
 use crate::time::Instant;
 use crate::watch;
+use crate::wire::PeerAddr;
 
 /// How far the search has come.
 #[derive(Clone, Debug)]

@@ -14,9 +14,8 @@ use super::world::{SECOND, group, key};
 use crate::id::{GroupId, Incarnation, PeerId};
 use crate::protocol::Machine;
 use crate::protocol::keys::WriteAccess;
-use crate::runtime::Side;
 use crate::time::{Duration, Instant};
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, Side};
 
 pub(super) const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 pub(super) const PEER: PeerId = PeerId::from_bytes([9; 32]);

@@ -4,7 +4,7 @@ use super::super::*;
 use super::hostile::{Case, EXPORTER, LOCAL, NOT_PROVED, PEER, refuse};
 use super::world::group;
 use crate::id::{Incarnation, PeerId};
-use crate::runtime::Side;
+use crate::wire::Side;
 
 /// What a machine says when it wants a bond with a peer in group 1.
 fn offer_to(case: &mut Case, peer: PeerId) -> Vec<Item> {

@@ -5,9 +5,8 @@ use super::hostile::{Case, EXPORTER, LOCAL, PEER, refuse};
 use super::world::{BY_TICKET, SECOND, World, group, key};
 use crate::id::Incarnation;
 use crate::protocol::keys::WriteAccess;
-use crate::runtime::Side;
 use crate::time::Duration;
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, Side};
 
 #[test]
 fn members_bond_once_both_take_the_other_s_ticket() {

@@ -12,9 +12,8 @@ use super::super::*;
 use crate::id::{GroupId, Incarnation, PeerId};
 use crate::protocol::Machine;
 use crate::protocol::keys::{GroupKey, WriteAccess};
-use crate::runtime::Side;
 use crate::time::{Duration, Instant};
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, Side};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 /// The group that asks for tickets.

@@ -11,9 +11,8 @@ use super::world::{group, key};
 use crate::id::{Incarnation, PeerId, Signature};
 use crate::protocol::Machine;
 use crate::protocol::keys::{WriteAccess, WriteKey};
-use crate::runtime::Side;
 use crate::time::Instant;
-use crate::wire::CloseCode;
+use crate::wire::{CloseCode, Side};
 
 const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 const PEER: PeerId = PeerId::from_bytes([9; 32]);

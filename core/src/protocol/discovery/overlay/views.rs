@@ -12,10 +12,10 @@ use super::super::config::Config;
 use super::super::context::Context;
 use super::super::io::Output;
 use super::super::messages::{Message, Priority, SHUFFLE_MAX, WALK_MAX};
-use super::super::peer_addr::PeerAddr;
 use super::seeds::Seeds;
 use crate::id::PeerId;
 use crate::time::{Duration, Instant};
+use crate::wire::PeerAddr;
 
 /// The most neighbours.
 pub(crate) const ACTIVE_MAX: usize = 5;

@@ -15,8 +15,8 @@ use crate::protocol::tickets::{
     MESSAGE_LEN_MAX, Mark, Marks, Message, TICKET_BYTES_MAX, TICKETS_ALPN, TICKETS_MAX, Ticket,
     TicketClass,
 };
-use crate::runtime::Alpn;
 use crate::time::Duration;
+use crate::wire::Alpn;
 
 /// So many peers are shown tickets at a time.
 const ASKING_MAX: usize = 1_024;
@@ -141,7 +141,7 @@ impl Wallet {
     }
 
     /// The tickets that `peer` is shown when it asks.
-    pub(super) fn shown_to(&self, peer: &PeerId, class: TicketClass) -> Vec<Bytes> {
+    pub(crate) fn shown_to(&self, peer: &PeerId, class: TicketClass) -> Vec<Bytes> {
         let tickets = self.lock();
         let of_class = tickets.get(&class).into_iter().flatten();
         let shown = of_class.filter(|it| it.audience.as_ref().is_none_or(|shows| shows(peer)));

@@ -3,6 +3,9 @@
 //! Each packet of a way has a header of 8 bytes: its kind, whose bit 0x40 is clear where QUIC sets it (RFC 9000, section 17), and the route. A relay looks at
 //! nothing else and changes nothing.
 
+mod reachable;
+mod route;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +13,8 @@ use std::net::{IpAddr, SocketAddr};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use crate::runtime::{Route, Way, made_up_address};
+pub use self::reachable::{RELAY_ALPN, Reachable};
+pub use self::route::{Route, Way, is_made_up, made_up_address};
 use crate::time::{Duration, Instant};
 
 /// What precedes each packet of a way.

@@ -6,9 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
-use super::host_addr::{HostAddr, ParseHostAddrError};
+use super::{HostAddr, ParseHostAddrError};
 use crate::id::{ParseIdError, PeerId};
+use crate::wire::bounded_list;
 
 /// The most socket addresses that a node announces.
 pub const ADDRESSES_MAX: usize = 16;
@@ -22,7 +22,7 @@ pub struct PeerAddr {
     /// The peer's id, which the connection proves.
     pub id: PeerId,
     /// Where to try, at most [`ADDRESSES_MAX`].
-    #[serde(deserialize_with = "bounded::vec::<_, _, ADDRESSES_MAX>")]
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, ADDRESSES_MAX>")]
     pub addresses: Vec<SocketAddr>,
     /// Names of hosts where it may be reached too, resolved anew at each dial. They stay on this node: another may resolve
     /// them otherwise.
@@ -69,9 +69,7 @@ impl FromStr for PeerAddr {
 }
 
 /// The addresses and the names of hosts that are listed with commas.
-pub(super) fn parse_addresses(
-    text: &str,
-) -> Result<(Vec<SocketAddr>, Vec<HostAddr>), ParsePeerAddrError> {
+pub fn parse_addresses(text: &str) -> Result<(Vec<SocketAddr>, Vec<HostAddr>), ParsePeerAddrError> {
     let (mut addresses, mut hosts) = (Vec::new(), Vec::new());
     for address in text.split(',').map(str::trim) {
         match address.parse() {

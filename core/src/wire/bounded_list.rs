@@ -10,7 +10,7 @@ const PREALLOCATED_MAX: usize = 16;
 
 /// Decodes a list of at most `MAX` elements. Memory grows with the elements that are there, never with
 /// the length that is claimed.
-pub(super) fn vec<'de, D, T, const MAX: usize>(deserializer: D) -> Result<Vec<T>, D::Error>
+pub fn vec<'de, D, T, const MAX: usize>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
