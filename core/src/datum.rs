@@ -5,11 +5,11 @@ use std::ops::Deref;
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::id::{Digest, StreamId};
+use smalti_base::schema::{Fit, Schema};
+use smalti_base::{schema, wire};
 
-use crate::id::{Digest, StreamId};
 use crate::protocol::streams::Criteria;
-use crate::schema::{self, Fit, Schema};
-use crate::wire;
 
 /// One item of a stream.
 ///
@@ -18,7 +18,7 @@ use crate::wire;
 ///
 /// ```
 /// use smalti_core::datum::{Datum, DecodeError, EncodeError};
-/// use smalti_core::id::Digest;
+/// use smalti_base::id::Digest;
 /// use bytes::{BufMut, Bytes, BytesMut};
 ///
 /// #[derive(Debug, PartialEq)]

@@ -19,26 +19,19 @@
 #[doc(hidden)]
 pub mod buggify;
 pub mod datum;
-pub mod id;
 pub mod node;
 pub mod protocol;
 pub mod runtime;
-pub mod schema;
 #[doc(hidden)]
 pub mod select;
 #[cfg(feature = "testing")]
 pub mod testing;
-pub mod time;
 pub mod watch;
-pub mod wire;
 pub mod witness;
 
 pub use buggify::buggify;
 pub use bytes::Bytes;
 pub use datum::{Datum, Raw};
-pub use id::{
-    Digest, FunctionId, GroupId, NetworkId, PeerId, SecretKey, StoreId, StreamId, Tag, UniqueId,
-};
 pub use node::collections::declare::{
     CollectionDef, ConsumerOf, ProducerOf, ReaderDef, ReaderDef as CollectionReader, ReaderOf,
     StreamConsumer, StreamDef, StreamProducer, WriterDef, WriterDef as CollectionWriter, WriterOf,
@@ -49,18 +42,25 @@ pub use node::streams::{Consumer, Producer};
 pub use node::{Network, NetworkBuilder};
 pub use protocol::keys::GroupKey;
 pub use protocol::streams::Criteria;
+pub use smalti_base::id::{
+    Digest, FunctionId, GroupId, NetworkId, PeerId, SecretKey, StoreId, StreamId, Tag, UniqueId,
+};
+pub use smalti_base::{id, tag, time, unique_id};
 
 /// The node: entry point, identity, links.
 pub mod network {
+    pub use smalti_base::wire::CloseCode;
+
     pub use crate::node::{
         Backend, Clock, Error, Inspection, Link, LinkError, LinkReceiver, LinkSender, Local,
         Network, NetworkBuilder, Protocol, Provides, RelayMode, WayTo, World,
     };
-    pub use crate::wire::CloseCode;
 }
 
 /// The other nodes of the network, and what they offer.
 pub mod discovery {
+    pub use smalti_base::wire::{HostAddr, PeerAddr};
+
     pub use crate::node::discovery::{CatalogWatch, Discovery, Error, Events, EventsLagged};
     pub use crate::protocol::discovery::{
         BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryVersion,
@@ -68,7 +68,6 @@ pub mod discovery {
         SyncFailure, VerifiedEntry,
     };
     pub use crate::tickets::RenewalError;
-    pub use crate::wire::{HostAddr, PeerAddr};
 }
 
 /// Tickets, which nodes show to be let in, and the validators that judge them.
@@ -85,6 +84,8 @@ pub mod tickets {
 
 /// Typed messages, from producers to the consumers that find them.
 pub mod streams {
+    pub use smalti_base::schema::Difference;
+
     pub use crate::datum::{Datum, DecodeError, EncodeError, Raw};
     pub use crate::node::discovery::EventsLagged;
     pub use crate::node::streams::{
@@ -100,7 +101,6 @@ pub mod streams {
     pub use crate::protocol::streams::producer::Event as ProducerEvent;
     pub use crate::protocol::streams::segment::DATUM_LEN_MAX;
     pub use crate::protocol::streams::{Backoff, BackoffError, Criteria, CriteriaError, Refusal};
-    pub use crate::schema::Difference;
 }
 
 /// Calls from one node to another: request and reply, and jobs that are handed out.
@@ -137,7 +137,9 @@ pub mod groups {
 ///
 /// ```
 /// use smalti_core::collections::{Map, OpenError, WriteError};
-/// use smalti_core::{Network, StoreId, unique_id};
+/// use smalti_core::Network;
+/// use smalti_base::id::StoreId;
+/// use smalti_base::unique_id;
 ///
 /// const PRICES: StoreId = unique_id!("prices");
 /// type Prices = Map<String, u64>;
@@ -158,7 +160,8 @@ pub mod groups {
 /// }
 /// ```
 pub mod collections {
-    pub use crate::StoreId;
+    pub use smalti_base::id::StoreId;
+
     pub use crate::node::collections::declare::{
         CollectionDef, ReaderDef, ReaderDef as CollectionReader, WriterDef,
         WriterDef as CollectionWriter,
@@ -189,6 +192,6 @@ pub mod declare {
 
 /// What the other modules are built of.
 pub mod primitives {
-    pub use crate::id::*;
-    pub use crate::time::{Duration, Instant, WallTime};
+    pub use smalti_base::id::*;
+    pub use smalti_base::time::{Duration, Instant, WallTime};
 }

@@ -2,7 +2,8 @@
 
 use std::cell::Cell;
 
-use crate::id::{Digest, GroupId};
+use smalti_base::id::{Digest, GroupId};
+
 use crate::protocol::consensus::Version;
 
 /// The state that a member of a group has come to.

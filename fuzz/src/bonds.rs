@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_core::id::{GroupId, Incarnation, PeerId};
-use smalti_core::protocol::Machine;
+use smalti_base::Machine;
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::Side;
 use smalti_core::protocol::bonds::{Bonds, Config, Event, Input, LinkId, Output};
 use smalti_core::protocol::keys::{GroupKey, WriteAccess};
-use smalti_core::time::{Duration, Instant};
-use smalti_core::wire::Side;
 
 use crate::Seed;
 use crate::script::Script;

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 
 use nodes::Node;
 use pool::{Born, GAP, POOL, PURGE_AFTER};
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
 use smalti_core::protocol::discovery::{
     Command, Refusal, RequestError, Status, SyncMessage, VerifiedEntry,
 };
-use smalti_core::time::{Duration, Instant};
 
 use crate::Seed;
 use crate::script::Script;

@@ -4,7 +4,7 @@
 //! the same, and what is no state must be refused.
 
 use bytes::Bytes;
-use smalti_core::id::Digest;
+use smalti_base::id::Digest;
 use smalti_core::protocol::collections::{
     Cell, Collection, Command, Machine, Map, Once, PriorityQueue, Set, Vec as List,
 };

@@ -4,13 +4,13 @@
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_core::id::{Incarnation, NetworkId, PeerId, SecretKey};
-use smalti_core::protocol::Machine;
+use smalti_base::Machine;
+use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::wire::PeerAddr;
 use smalti_core::protocol::discovery::{
     Command, Config, Discovery, Fingerprint, Identity, Input, Message, Output, Priority, RequestId,
 };
-use smalti_core::time::{Duration, Instant, WallTime};
-use smalti_core::wire::PeerAddr;
 
 use crate::Seed;
 use crate::script::Script;

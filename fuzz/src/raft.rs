@@ -10,11 +10,11 @@ mod group;
 mod hostile;
 
 use group::{Group, Setup};
+use smalti_base::time::Duration;
 use smalti_core::protocol::consensus::{
     Config, CreationRule, Input, LeadershipPreference, StorageClass, Surroundings,
 };
 use smalti_core::testing::{Rules, without_decider};
-use smalti_core::time::Duration;
 
 use crate::Seed;
 use crate::script::Script;

@@ -10,8 +10,8 @@ use std::fmt::Debug;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smalti_core::schema::{Schema, decode_as, fit, recast};
-use smalti_core::wire::{DecodeError, decode_bounded, encode};
+use smalti_base::schema::{Schema, decode_as, fit, recast};
+use smalti_base::wire::{DecodeError, decode_bounded, encode};
 
 use crate::Seed;
 use crate::script::Script;

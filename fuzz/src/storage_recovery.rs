@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use smalti::storage::RedbStorage;
-use smalti_core::id::{Digest, GroupId, Incarnation, SecretKey};
+use smalti_base::id::{Digest, GroupId, Incarnation, SecretKey};
 use smalti_core::protocol::consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Payload,
     Position, Recovered, Runs, Sequence, SessionId, StagedChunk, Storage, StorageError, Term,

@@ -6,7 +6,8 @@ use smalti::discovery::{PeerAddr, PeerEntry};
 use smalti::protocol::tickets::Message;
 use smalti::tickets::{Holder, Jwt, JwtTicketBuilder, SigningKey, TicketValidator, Token};
 use smalti::time::WallTime;
-use smalti::{NetworkId, PeerId, SecretKey, wire};
+use smalti::{NetworkId, PeerId, SecretKey};
+use smalti_base::wire;
 
 use crate::Seed;
 

@@ -10,8 +10,14 @@ use std::sync::LazyLock;
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use smalti_core::id::{
+use smalti_base::id::{
     Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag, UniqueId,
+};
+use smalti_base::schema::{Difference, Schema};
+use smalti_base::time::WallTime;
+use smalti_base::wire::{
+    FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, HelloContext, NetworkSecret, PeerAddr, Side,
+    WIRE_VERSIONS, append_frame, decode, encode,
 };
 use smalti_core::protocol::consensus::{
     self, Batch, Charter, CommandsBuilder, Entry, Envelope, Generation, Index, Member, Payload,
@@ -26,12 +32,6 @@ use smalti_core::protocol::streams::segment::{
 };
 use smalti_core::protocol::streams::{
     Beginning, ConsumerNumber, Criteria, Marker, Place, Refusal, Reply, Subscribe, SubscribeFrom,
-};
-use smalti_core::schema::{Difference, Schema};
-use smalti_core::time::WallTime;
-use smalti_core::wire::{
-    FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, HelloContext, NetworkSecret, PeerAddr, Side,
-    WIRE_VERSIONS, append_frame, decode, encode,
 };
 
 use crate::script::Script;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use smalti::storage::{OsDisk, RedbStorage};
-use smalti_core::id::{GroupId, Incarnation, SecretKey};
+use smalti_base::id::{GroupId, Incarnation, SecretKey};
 use smalti_core::protocol::consensus::{
     Batch, CommandsBuilder, Entry, HardState, Index, Payload, Runs, Sequence, SessionId, Storage,
     Term, Write,

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use smalti::QuicRuntime;
 use smalti::transport::QuicEndpoint;
-use smalti_core::id::SecretKey;
+use smalti_base::id::SecretKey;
+use smalti_base::wire::Alpn;
 use smalti_core::runtime::{Connection, Endpoint, EndpointConfig};
-use smalti_core::wire::Alpn;
 
 use self::process::resident;
 

@@ -8,10 +8,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use mdns_sd::{IfKind, Receiver, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
-use smalti_core::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::runtime::{BoxFuture, Nearby, Presence};
-use smalti_core::time::Duration;
 
 /// Nodes that start together see each other after some tens of milliseconds, and after a second where the first packet is lost.
 const SEEN_WITHIN: Duration = Duration::from_secs(1);

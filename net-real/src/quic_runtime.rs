@@ -15,8 +15,9 @@ use ring::rand::SecureRandom;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self as cryptography, cipher_suite, kx_group};
 use rustls::time_provider::DefaultTimeProvider;
+use smalti_base::id::{NetworkId, SecretKey};
+use smalti_base::time::{Instant, WallTime};
 use smalti_core::discovery::HostAddr;
-use smalti_core::id::{NetworkId, SecretKey};
 use smalti_core::metrics::Metrics;
 use smalti_core::network::{Backend, Provides, World};
 use smalti_core::protocol::consensus::StorageError;
@@ -24,7 +25,6 @@ use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Disk, Endpoint, EndpointConfig,
     Entropy, Nearby, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
 };
-use smalti_core::time::{Instant, WallTime};
 use tokio::runtime::Handle;
 
 #[cfg(feature = "dht")]

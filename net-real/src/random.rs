@@ -1,6 +1,6 @@
 //! Random ids and keys. Core has no randomness of its own; here it is the operating system's.
 
-use smalti_core::id::{Digest, Id, Kind, SecretKey};
+use smalti_base::id::{Digest, Id, Kind, SecretKey};
 
 use crate::quic_runtime::random_bytes;
 
@@ -42,7 +42,7 @@ impl Random for SecretKey {
 
 #[cfg(test)]
 mod tests {
-    use smalti_core::id::NetworkId;
+    use smalti_base::id::NetworkId;
 
     use super::*;
 

@@ -3,11 +3,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use smalti_base::id::StoreId;
+use smalti_base::time::Instant;
+use smalti_base::{Machine, unique_id};
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::Storage;
-use smalti_core::protocol::Machine;
-use smalti_core::time::Instant;
-use smalti_core::{Network, NetworkBuilder, StoreId, unique_id};
+use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::bare::{Context, Environment, LinkEvent, LinkId, LinkInput, Links, World};
 use smalti_sim::time::SimTime;
 use smalti_sim::trace::digest;

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
 
 /// What the nodes of a run are called.
 #[derive(Clone, Debug, Default)]

@@ -60,7 +60,7 @@ impl Streams {
 }
 
 fn derive(domain: &str, key: &[u8], label: &[u8]) -> [u8; 32] {
-    *smalti_core::id::Digest::of(domain, &[key, label]).as_bytes()
+    *smalti_base::id::Digest::of(domain, &[key, label]).as_bytes()
 }
 
 /// A number below `bound` (zero where `bound` is zero).

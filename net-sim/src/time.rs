@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use smalti_core::time::{Instant, WallTime};
+use smalti_base::time::{Instant, WallTime};
 
 /// A point of simulated time: nanoseconds since the run began, the same for all nodes.
 #[derive(

@@ -10,8 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::SinkExt;
+use smalti_base::id::{PeerId, StoreId, Tag};
+use smalti_core::Network;
 use smalti_core::collections::Map;
-use smalti_core::{Network, PeerId, StoreId, Tag};
 use smalti_sim::campaign::Stopwatch;
 use smalti_sim::{AppResult, Control, Simulation};
 

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant as Clock};
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_core::id::{GroupId, PeerId};
-use smalti_core::protocol::Machine;
+use smalti_base::Machine;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Instant;
 use smalti_core::protocol::consensus::{
     ApplyContext, CallId, Config, Envelope, FrozenState, Identity, Input, LeadershipPreference,
     Output, RestoreError, Role, StateMachine,
 };
 use smalti_core::protocol::group::GroupMachine;
-use smalti_core::time::Instant;
 
 const COMMAND: [u8; 64] = [7; 64];
 const MEMBERS: usize = 3;

@@ -6,9 +6,11 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::{PeerId, StoreId};
+use smalti_base::unique_id;
 use smalti_core::collections::Set;
 use smalti_core::network::{RelayMode, WayTo};
-use smalti_core::{Network, NetworkBuilder, PeerId, StoreId, unique_id};
+use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::rng::{Streams, between};
 use smalti_sim::{AppResult, Control, Nat, Simulation, check};
 

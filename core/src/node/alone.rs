@@ -10,16 +10,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use smalti_base::id::{NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::wire::{Alpn, CloseCode};
+
 use super::{Backend, Network, NetworkBuilder};
-use crate::id::{NetworkId, PeerId, SecretKey};
 use crate::protocol::consensus::StorageError;
 use crate::protocol::raft::InMemoryStorage;
 use crate::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Connection, DialError, Disk, DiskFile, Endpoint,
     EndpointConfig, Entropy, OpenStore, Spawner, Stores, Transport,
 };
-use crate::time::{Duration, Instant, WallTime};
-use crate::wire::{Alpn, CloseCode};
 
 /// Time passes in such steps.
 const STEP: Duration = Duration::from_millis(50);

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use smalti_base::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::wire::NetworkSecret;
 use tokio::sync::mpsc;
 
 use super::connections::{Connections, LocalIdentity, Protocols};
@@ -22,12 +24,10 @@ use super::store::Store;
 use super::streams::{self, Subscriptions};
 use super::tasks::Tasks;
 use super::tickets;
-use crate::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
 use crate::network::{Backend, Provides, World};
 use crate::protocol::bonds;
 use crate::protocol::discovery::{BootstrapPeer, ConfigBuilder, Identity, LocalChange, OneOrMany};
 use crate::runtime::{Both, DirectoryKeys, EndpointConfig, Nearby, Presence, Runtime};
-use crate::wire::NetworkSecret;
 
 /// Configures a node. What is not set keeps its default.
 #[derive(Clone)]

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::future::Future;
 
+use smalti_base::time::{Duration, Instant, WallTime};
+
 use super::tasks::Tasks;
-use crate::time::{Duration, Instant, WallTime};
 
 /// The clock of a node: the machine's, or that of a simulation. A clone is the same clock.
 ///

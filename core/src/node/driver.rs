@@ -1,11 +1,11 @@
 //! The loop that runs one machine: the same for every protocol.
 
+use smalti_base::Machine;
+use smalti_base::time::Instant;
 use tokio::sync::mpsc;
 
 use super::tasks::Tasks;
 use super::timer::Timer;
-use crate::protocol::Machine;
-use crate::time::Instant;
 
 /// Events taken before timers are looked at again, so that a flood of events cannot starve timers.
 const EVENTS_PER_TURN_MAX: usize = 64;

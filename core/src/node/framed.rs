@@ -4,9 +4,9 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use smalti_base::wire::{Chunks, CloseCode, FrameBuffer, FrameError};
 
 use crate::runtime::{RecvStream, SendStream, StreamError};
-use crate::wire::{Chunks, CloseCode, FrameBuffer, FrameError};
 
 /// How much is taken from a stream at a time, in bytes.
 const READ_LEN: usize = 64 * 1_024;

@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
+use smalti_base::schema::Difference;
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
 
 use super::connections::{Connections, LinkError, Listener};
 use super::discovery::Discovery;
@@ -13,11 +17,7 @@ use super::link::{Link, Protocol};
 use super::meters::{Direction, FunctionMetrics, Served, StreamMetrics};
 use super::streams::Streams;
 use super::tasks::Tasks;
-use crate::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
 use crate::protocol::consensus::{Index, Role, Term};
-use crate::schema::Difference;
-use crate::time::Duration;
-use crate::wire::Alpn;
 
 /// The most that is told and taken in of one node: groups, streams, functions, names and consumers together.
 const REPORTS_MAX: usize = 10_000;

@@ -5,16 +5,16 @@
 
 use std::sync::Arc;
 
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::PeerAddr;
 use tokio_util::sync::CancellationToken;
 
 use super::discovery::Discovery;
 use super::tasks::Tasks;
 use super::text_file;
-use crate::id::PeerId;
 use crate::protocol::discovery::Catalog;
 use crate::runtime::{Disk, Runtime};
-use crate::time::Duration;
-use crate::wire::PeerAddr;
 
 /// The file. Each line has one peer.
 const NAME: &str = "peers";
@@ -138,12 +138,12 @@ fn renewed(known: &[PeerAddr], catalog: &Catalog, local: PeerId) -> Vec<PeerAddr
 mod tests {
     use rand::SeedableRng;
     use rand_chacha::ChaCha8Rng;
+    use smalti_base::Machine;
+    use smalti_base::id::{Incarnation, NetworkId, SecretKey};
+    use smalti_base::time::{Instant, WallTime};
 
     use super::*;
-    use crate::id::{Incarnation, NetworkId, SecretKey};
-    use crate::protocol::Machine;
     use crate::protocol::discovery::{self, Command, Config, Identity, Input, RequestId};
-    use crate::time::{Instant, WallTime};
 
     fn node(index: u16) -> discovery::Discovery {
         let identity = Identity {

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::time::Duration;
+use smalti_base::wire::{Alpn, CloseCode, append_frame, append_header, decode, encode_frame};
 use tokio_util::sync::CancellationToken;
 
 use super::connections::{Lease, LinkError};
 use super::framed::{FrameReadError, FrameReader, write_all};
 use super::tasks::Tasks;
-use crate::id::{Incarnation, PeerId};
 use crate::runtime::{BiStream, Connection, SendStream};
-use crate::time::Duration;
-use crate::wire::{Alpn, CloseCode, append_frame, append_header, decode, encode_frame};
 
 /// How long a link that this end has closed may take to send what is queued.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

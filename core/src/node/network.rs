@@ -4,6 +4,9 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use smalti_base::id::{GroupId, NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{CloseCode, PeerAddr};
 use tokio_util::sync::CancellationToken;
 
 use super::builder::NetworkBuilder;
@@ -20,13 +23,10 @@ use super::operations::OperationError;
 use super::store::Store;
 use super::streams::Streams;
 use super::tasks::Tasks;
-use crate::id::{GroupId, NetworkId, PeerId, SecretKey};
 use crate::network::{Backend, Provides, World};
 use crate::protocol::consensus::StorageError;
 use crate::runtime::{BindError, Endpoint};
-use crate::time::{Duration, Instant};
 use crate::watch;
-use crate::wire::{CloseCode, PeerAddr};
 
 /// A node of a network: who it is, and what it can do with the others.
 ///

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::wire::Alpn;
 
 use super::connections::{Connections, LinkError, Listener};
 use super::groups::{Backup, BackupError, Groups, NotABackup, Operation, OperationRefused};
 use super::link::{Link, Protocol};
 use super::tasks::Tasks;
-use crate::id::{GroupId, PeerId};
-use crate::wire::Alpn;
 
 /// So many bytes of a backup are in one message.
 const PART_LEN: usize = 64 << 10;

@@ -3,10 +3,10 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use smalti_base::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::runtime::{BoxFuture, Runtime};
-use crate::time::Duration;
 use crate::watch;
 
 /// The tasks of a subsystem. A clone is the same owner; [`child`](Self::child) is another below it.

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use smalti_base::time::Instant;
+
 use crate::runtime::{BoxFuture, Clock};
-use crate::time::Instant;
 
 /// Waits for deadlines, and sets the runtime's timer only where one is earlier than the time that it is set for.
 ///
@@ -49,8 +50,9 @@ mod tests {
     use std::sync::atomic::Ordering::Relaxed;
     use std::task::{Context, Poll, Waker};
 
+    use smalti_base::time::WallTime;
+
     use super::*;
-    use crate::time::WallTime;
 
     /// A clock that is set by hand, and counts its timers.
     #[derive(Default)]

@@ -12,28 +12,16 @@
 //! | what nodes show to be let in | [`tickets`] |
 //! | how packets go to peers behind routers | [`ways`] |
 
-mod backoff;
 pub mod bonds;
 pub mod collections;
 pub mod consensus;
 pub mod creation;
-pub(crate) mod crossing;
 pub mod discovery;
 pub mod functions;
 pub mod group;
 pub mod keys;
-mod machine;
-mod mutants;
 pub mod raft;
 mod replica;
-mod rtt;
 pub mod streams;
 pub mod tickets;
 pub mod ways;
-
-pub use machine::Machine;
-#[cfg(smalti_mutants)]
-pub use mutants::Mutant;
-#[cfg(all(test, smalti_mutants))]
-pub(crate) use mutants::assert_noticed;
-pub(crate) use mutants::mutant;

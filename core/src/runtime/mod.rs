@@ -20,6 +20,8 @@ use std::sync::Arc;
 pub use disk::{Disk, DiskFile};
 pub(crate) use nearby::Both;
 pub use nearby::{DirectoryKeys, Nearby, Presence};
+use smalti_base::time::{Instant, WallTime};
+use smalti_base::wire::HostAddr;
 pub use stores::{OpenStore, Stores};
 use tokio::sync::oneshot;
 pub use transport::{
@@ -27,9 +29,6 @@ pub use transport::{
     RecvStream, SendDatagramError, SendStream, StreamError,
 };
 pub use ways::Ways;
-
-use crate::time::{Instant, WallTime};
-use crate::wire::HostAddr;
 
 /// A future on the heap. Control operations pay for one; data never does.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
+use smalti_base::id::{NetworkId, PeerId};
+use smalti_base::time::Duration;
+use smalti_base::wire::PeerAddr;
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use super::BoxFuture;
-use crate::id::{NetworkId, PeerId};
-use crate::time::Duration;
-use crate::wire::PeerAddr;
 
 /// The entry that a node shows to others.
 #[derive(Clone, Debug)]

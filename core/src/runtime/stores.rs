@@ -4,8 +4,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use smalti_base::id::{NetworkId, SecretKey};
+
 use super::{BoxFuture, Disk};
-use crate::id::{NetworkId, SecretKey};
 use crate::protocol::consensus::{Storage, StorageError};
 
 /// Opens the node's durable store.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use smalti_base::id::{PeerId, SecretKey};
+use smalti_base::time::Duration;
+use smalti_base::wire::{Alpn, CloseCode, HostAddr, Side};
 
 use super::{BoxFuture, Ways};
-use crate::id::{PeerId, SecretKey};
-use crate::time::Duration;
-use crate::wire::{Alpn, CloseCode, HostAddr, Side};
 
 /// How an endpoint is bound.
 #[derive(Clone, Debug)]

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
 
 use super::merging::Merging;
 use super::record::Effect;
 use super::{Configuration, Entry, Generation, Index, Manifest, Member, Payload, Position, Term};
-use crate::id::PeerId;
 
 /// An entry that some member has reported as committed.
 #[derive(Clone, Debug)]

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use smalti_base::Machine as _;
+use smalti_base::id::PeerId;
 
 use super::agreed::{Agreed, Gone, Origin};
 use super::image::Image;
@@ -12,8 +14,6 @@ use super::{
     Configuration, Generation, GroupMachine, Index, Member, Payload, Phase, Position, Recovery,
     Role, Status,
 };
-use crate::id::PeerId;
-use crate::protocol::Machine as _;
 
 /// What is expected of a run beyond what always holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! A state machine that remembers its commands.
 
 use bytes::Bytes;
+use smalti_base::id::UniqueId;
 
 use super::record::{Effect, Record, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
-use crate::id::UniqueId;
 
 /// All commands, in order. The output of each is its number, from 1, as text. No two commands are the same.
 #[derive(Clone, Debug, Default)]

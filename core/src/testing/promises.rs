@@ -1,11 +1,12 @@
 //! What a member may say: nothing that is not durable, and to nobody what it has promised to another.
 
+use smalti_base::id::PeerId;
+
 use super::image::Image;
 use super::ledger::Ledger;
 use super::{
     AppendOutcome, Entry, Envelope, Manifest, Member, Message, Payload, Relay, Term, Vote,
 };
-use crate::id::PeerId;
 
 impl Ledger {
     /// A member sends a message, in the `run`-th run of its node. `disk` is what is durable there; `None` where nothing is

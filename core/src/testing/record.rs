@@ -1,9 +1,9 @@
 //! What a state machine has applied, as a ledger reads it.
 
 use bytes::Bytes;
+use smalti_base::id::Digest;
 
 use super::{Index, StateMachine};
-use crate::id::Digest;
 
 /// A command that was applied, and what came of it.
 #[derive(Clone, Debug, PartialEq, Eq)]

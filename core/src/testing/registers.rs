@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::wire::{decode, encode};
 
 use super::record::{Effect, Record, Recorded, digest_with};
 use super::{ApplyContext, FrozenState, RestoreError, StateMachine};
-use crate::wire::{decode, encode};
 
 /// Names a command over all runs of all nodes. The numbers of one client only grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use smalti_base::id::{Digest, Incarnation, PeerId};
 
 use super::agreed::Gone;
 use super::*;
-use crate::id::{Digest, Incarnation, PeerId};
 use crate::protocol::consensus::OutputsBuilder;
 
 fn generation(number: u8) -> Generation {

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use smalti_core::id::{GroupId, Incarnation, PeerId};
+use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_core::protocol::consensus::{
     Charter, Member, Report, Rules, Standing, Statement, StorageClass, Term,
 };

@@ -11,8 +11,9 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_core::id::{Digest, GroupId};
-use smalti_core::protocol::Machine;
+use smalti_base::Machine;
+use smalti_base::id::{Digest, GroupId};
+use smalti_base::time::Instant;
 use smalti_core::protocol::consensus::{
     CallId, CommandsBuilder, Config, CreationRule, Event, Identity, Index, Input, Kept,
     LeadershipPreference, Message, Outcome, Output, Payload, RULES_RELEASE, ReadId, Role,
@@ -21,7 +22,6 @@ use smalti_core::protocol::consensus::{
 use smalti_core::protocol::group::{Former, GroupMachine};
 use smalti_core::protocol::keys::WriteKey;
 use smalti_core::testing::{Expected, Floor, Image, Ledger, List, Seen};
-use smalti_core::time::Instant;
 
 use self::deciding::Deciding;
 use self::safety::Answers;

@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use smalti_core::protocol::Mutant;
+use smalti_base::Mutant;
 use smalti_core::protocol::consensus::Config;
 use smalti_core::testing::without_decider;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
 use smalti_core::protocol::consensus::{Generation, Member, Position};
 
 /// The names that have been given so far.

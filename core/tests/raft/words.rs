@@ -1,6 +1,6 @@
 //! The words of a command.
 
-use smalti_core::time::Duration;
+use smalti_base::time::Duration;
 
 /// The number of a member, `n1`.
 pub(crate) fn number(word: &str) -> Result<u8, String> {

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_core::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
-use smalti_core::protocol::Machine;
+use smalti_base::Machine;
+use smalti_base::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::wire::PeerAddr;
 use smalti_core::protocol::discovery::{
     Aged, Catalog, Command, Config, Discovery, Identity, Input, Message, Output, RequestError,
     RequestId, SessionId, SyncMessage, VerifiedEntry,
 };
-use smalti_core::time::{Duration, Instant, WallTime};
-use smalti_core::wire::PeerAddr;
 
 use super::pool::{PURGE_AFTER, WALL};
 

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_core::id::{Digest, GroupId, Incarnation, PeerId};
-use smalti_core::protocol::Machine as _;
+use smalti_base::Machine as _;
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
 use smalti_core::protocol::consensus::{
     CallId, CommandsBuilder, Config, CreationRule, Envelope, Event, Generation, Identity, Input,
     LeadershipPreference, Output, ReadId, Relay, Run, StopReason, StorageClass, StorageError,
@@ -17,7 +18,6 @@ use smalti_core::testing::{
     Command, CommandId, Expected, Floor, Image, Ledger, Operation, Registers, Rules, Seen,
     is_in_order,
 };
-use smalti_core::time::{Duration, Instant};
 
 /// Messages on their way; above, the oldest are lost.
 const MESSAGES_MAX: usize = 512;
@@ -230,7 +230,7 @@ impl Group {
             self.drain(number);
         }
         let due = self.nodes[number].machine.as_ref();
-        let due = due.and_then(smalti_core::protocol::Machine::poll_timeout);
+        let due = due.and_then(smalti_base::Machine::poll_timeout);
         assert!(
             due.is_none_or(|(at, _)| at > self.now),
             "at {:?} {due:?} is due again and again",
@@ -353,7 +353,7 @@ impl Group {
         while let Some(output) = self.nodes[number]
             .machine
             .as_mut()
-            .and_then(smalti_core::protocol::Machine::poll_output)
+            .and_then(smalti_base::Machine::poll_output)
         {
             count += 1;
             assert!(count <= OUTPUTS_MAX, "one input brings too many outputs");

@@ -2,7 +2,9 @@
 //! nobody honest would give.
 
 use bytes::Bytes;
-use smalti_core::id::{Digest, GroupId, Incarnation};
+use smalti_base::id::{Digest, GroupId, Incarnation};
+use smalti_base::time::Duration;
+use smalti_base::wire::{decode, encode};
 use smalti_core::protocol::consensus::{
     Append, AppendOutcome, AppendReply, Batch, Certificate, Charter, Commands, CommandsBuilder,
     Configuration, CreationRule, Entry, Envelope, Generation, Hello, Index, Inquiry, Kept,
@@ -10,8 +12,6 @@ use smalti_core::protocol::consensus::{
     RecoveryPromise, Relay, Remains, Rules, Run, Runs, Seal, Sequence, SessionId, Status,
     StorageClass, Term, Terms, Vote, VoteRequest, Weight,
 };
-use smalti_core::time::Duration;
-use smalti_core::wire::{decode, encode};
 
 use super::group::{Group, Parcel, peer};
 use crate::script::Script;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use smalti::QuicRuntime;
 use smalti::transport::QuicEndpoint;
-use smalti_core::id::SecretKey;
+use smalti_base::id::SecretKey;
+use smalti_base::wire::Alpn;
 use smalti_core::runtime::{Endpoint, EndpointConfig};
-use smalti_core::wire::Alpn;
 
 const PROTOCOL: Alpn = Alpn::new("/bench/1");
 

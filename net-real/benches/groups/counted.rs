@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use smalti::QuicRuntime;
-use smalti_core::id::{GroupId, NetworkId, SecretKey};
+use smalti_base::id::{GroupId, NetworkId, SecretKey};
+use smalti_base::time::{Instant as NodeInstant, WallTime};
 use smalti_core::network::Backend;
 use smalti_core::protocol::consensus::{Recovered, Storage, StorageError, Write};
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,
     Spawner, Stores, Transport,
 };
-use smalti_core::time::{Instant as NodeInstant, WallTime};
 
 use super::common::processor_time;
 

@@ -22,9 +22,9 @@ use futures_util::SinkExt;
 use smalti::streams::Raw;
 use smalti::transport::QuicEndpoint;
 use smalti::*;
+use smalti_base::wire::Alpn;
 use smalti_core::discovery::Config;
 use smalti_core::runtime::{Endpoint, EndpointConfig};
-use smalti_core::wire::Alpn;
 
 const PROTOCOL: Alpn = Alpn::new("/bench/1");
 const WRITE_LEN: usize = 64 * 1_024;

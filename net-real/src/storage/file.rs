@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use smalti_core::id::Digest;
+use smalti_base::id::Digest;
 use smalti_core::protocol::consensus::StorageError;
 use smalti_core::runtime::{Disk, DiskFile};
 

@@ -13,7 +13,7 @@
 use std::io;
 use std::sync::Arc;
 
-use smalti_core::id::Digest;
+use smalti_base::id::Digest;
 use smalti_core::runtime::DiskFile;
 
 use super::rows::{Rows, Step};

@@ -40,7 +40,7 @@ use std::sync::Arc;
 
 pub use os_disk::OsDisk;
 pub use redb_storage::RedbStorage;
-use smalti_core::id::{NetworkId, SecretKey};
+use smalti_base::id::{NetworkId, SecretKey};
 use smalti_core::protocol::consensus::StorageError;
 
 use crate::runtime::{Disk, OpenStore};

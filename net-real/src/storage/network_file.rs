@@ -5,7 +5,7 @@
 
 use std::io;
 
-use smalti_core::id::NetworkId;
+use smalti_base::id::NetworkId;
 use smalti_core::protocol::consensus::StorageError;
 use smalti_core::runtime::Disk;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use redb::ReadableTable;
+use smalti_base::id::{GroupId, SecretKey};
 use smalti_core::Bytes;
-use smalti_core::id::{GroupId, SecretKey};
 use smalti_core::protocol::consensus::{
     Entry, Index, Manifest, Payload, Recovered, Snapshot, Storage, StorageError, Write,
 };

@@ -3,9 +3,9 @@
 use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smalti_core::id::{Digest, GroupId};
+use smalti_base::id::{Digest, GroupId};
+use smalti_base::wire;
 use smalti_core::protocol::consensus::{HardState, Index, StorageError};
-use smalti_core::wire;
 
 use super::guard::Failure;
 

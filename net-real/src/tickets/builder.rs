@@ -6,9 +6,9 @@ use std::time::SystemTime;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::Value;
-use smalti_core::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, WallTime};
 use smalti_core::tickets::Ticket;
-use smalti_core::time::{Duration, WallTime};
 
 use super::jwt::Jwt;
 use super::keys::SigningKey;

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use serde_json::Value;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::unique_id;
 use smalti_core::tickets::{Expiration, Holder, InvalidTicket, TicketClass, TicketValidator};
-use smalti_core::time::Duration;
-use smalti_core::{PeerId, unique_id, watch};
+use smalti_core::watch;
 
 use super::keys::{KeySet, VerifyingKey};
 use super::token::{Claims, Token, time};

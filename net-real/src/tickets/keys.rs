@@ -13,8 +13,8 @@ use ring::signature::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
-use smalti_core::id::Signature;
-use smalti_core::{PeerId, SecretKey, watch};
+use smalti_base::id::{PeerId, SecretKey, Signature};
+use smalti_core::watch;
 
 use crate::quic_runtime::random_bytes;
 

@@ -11,8 +11,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::de::{Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+use smalti_base::time::WallTime;
 use smalti_core::tickets::{InvalidTicket, Ticket};
-use smalti_core::time::WallTime;
 
 use super::builder::system_time;
 use super::jwt::Jwt;
@@ -317,7 +317,7 @@ impl<'de> Visitor<'de> for Unique {
 
 #[cfg(test)]
 mod tests {
-    use smalti_core::time::Duration;
+    use smalti_base::time::Duration;
 
     use super::*;
 

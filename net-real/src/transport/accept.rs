@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quinn::crypto::rustls::HandshakeData;
+use smalti_base::wire::Alpn;
 use smalti_core::runtime::{BoxFuture, Connection};
-use smalti_core::wire::Alpn;
 
 use super::connection::QuicConnection;
 use super::endpoint::QuicEndpoint;

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::{Alpn, CloseCode, Side};
 use smalti_core::runtime::{BiStream, BoxFuture, Connection, ConnectionError, SendDatagramError};
-use smalti_core::time::Duration;
-use smalti_core::wire::{Alpn, CloseCode, Side};
 
 use super::congestion::yield_to_close;
 use super::endpoint::QuicEndpoint;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::wire::Alpn;
 use smalti_core::runtime::{BoxFuture, Connection, ConnectionError, DialError};
-use smalti_core::wire::Alpn;
 
 use super::connection::{QuicConnection, canonical};
 use super::endpoint::QuicEndpoint;

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant, SystemTime};
 use quinn::{ConnectionId, ConnectionIdGenerator};
 use rustls::crypto::{CryptoProvider, SecureRandom};
 use rustls::time_provider::TimeProvider;
-use smalti_core::id::{Digest, PeerId, SecretKey};
+use smalti_base::id::{Digest, PeerId, SecretKey};
+use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::protocol::ways::is_made_up;
 use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, Ways};
-use smalti_core::wire::{Alpn, CloseCode};
 
 use super::accept::Acceptor;
 use super::dial;

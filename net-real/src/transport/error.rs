@@ -3,8 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use quinn::VarInt;
+use smalti_base::wire::CloseCode;
 use smalti_core::runtime::{ConnectionError, StreamError};
-use smalti_core::wire::CloseCode;
 
 use super::congestion::yield_to_close;
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use rustls::time_provider::DefaultTimeProvider;
-use smalti_core::id::SecretKey;
+use smalti_base::id::SecretKey;
+use smalti_base::wire::Alpn;
 use smalti_core::runtime::Endpoint;
-use smalti_core::wire::Alpn;
 
 use super::{EndpointParts, QuicEndpoint, Tuning, socket};
 use crate::quic_runtime::crypto_provider;

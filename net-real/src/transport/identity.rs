@@ -15,7 +15,7 @@ use rustls::sign::{CertifiedKey, public_key_to_spki};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, SignatureScheme,
 };
-use smalti_core::id::{PeerId, SecretKey};
+use smalti_base::id::{PeerId, SecretKey};
 
 /// A PKCS#8 version 1 wrapping of an Ed25519 seed (RFC 8410, section 7) is this prefix, then the seed.
 const PKCS8_PREFIX: [u8; 16] = [

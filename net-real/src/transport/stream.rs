@@ -7,8 +7,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use quinn::{StoppedError, VarInt};
+use smalti_base::wire::CloseCode;
 use smalti_core::runtime::{BoxFuture, RecvStream, SendStream, StreamError};
-use smalti_core::wire::CloseCode;
 
 use super::connection::AcceptedHalf;
 use super::error::{LocalClose, close_code, var_int};

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join;
 use rustls::sign::CertifiedKey;
-use smalti_core::id::SecretKey;
+use smalti_base::id::SecretKey;
+use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::runtime::{
     BiStream, BindError, Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
     StreamError, Transport,
 };
-use smalti_core::wire::{Alpn, CloseCode};
 
 use super::identity::certified_key;
 use super::{QuicEndpoint, Tuning, socket};

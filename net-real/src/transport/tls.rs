@@ -8,7 +8,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
 use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
-use smalti_core::wire::Alpn;
+use smalti_base::wire::Alpn;
 
 use super::identity::RawKeyVerifier;
 

@@ -16,11 +16,11 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use rustls::crypto::SecureRandom;
+use smalti_base::time::Instant;
 use smalti_core::protocol::ways::{
     HEADER_LEN, Incoming, Outgoing, QUIC_BIT, Route, Table, Way, is_made_up,
 };
 use smalti_core::runtime::Ways;
-use smalti_core::time::Instant;
 use tokio::sync::Notify;
 
 use super::connection::canonical;

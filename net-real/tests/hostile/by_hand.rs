@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use smalti::QuicRuntime;
+use smalti_base::id::{Incarnation, NetworkId, SecretKey};
+use smalti_base::wire::{Alpn, Hello, VersionRange, WIRE_VERSIONS, encode_frame};
+use smalti_core::Network;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::id::{Incarnation, SecretKey};
 use smalti_core::runtime::{
     BiStream, Connection, DialError, Endpoint, EndpointConfig, SendStream, Transport,
 };
-use smalti_core::wire::{Alpn, Hello, VersionRange, WIRE_VERSIONS, encode_frame};
-use smalti_core::{Network, NetworkId};
 
 /// The network that it is admitted to.
 pub(crate) const NETWORK: &str = "the network";

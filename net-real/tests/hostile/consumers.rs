@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use smalti::streams::{Criteria, Datum, History, Raw};
 use smalti::{Network, Producer};
+use smalti_base::wire::{FrameBuffer, VersionRange, decode, encode_frame};
 use smalti_core::network::CloseCode;
 use smalti_core::protocol::streams::segment::Segment;
 use smalti_core::protocol::streams::{
@@ -16,7 +17,6 @@ use smalti_core::protocol::streams::{
     SubscribeFrom,
 };
 use smalti_core::runtime::{BiStream, Connection, StreamError};
-use smalti_core::wire::{FrameBuffer, VersionRange, decode, encode_frame};
 
 use crate::by_hand::{Dialer, NETWORK, loopback, write};
 

@@ -10,13 +10,15 @@ use bytes::{Bytes, BytesMut};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti::QuicRuntime;
+use smalti_base::Machine;
+use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{FrameBuffer, HELLO_LEN_MAX, Hello, Side, WIRE_VERSIONS, encode_frame};
 use smalti_core::discovery::{Config, GroupInfo, PeerAddr, PeerEntry};
 use smalti_core::groups::{
     BondState, BondsConfig, Cursor, Group, GroupStatus, Index, NoOp, Term, WriteKey,
 };
-use smalti_core::id::{Incarnation, SecretKey};
 use smalti_core::network::CloseCode;
-use smalti_core::protocol::Machine;
 use smalti_core::protocol::bonds::{
     Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, Output, decode,
 };
@@ -26,9 +28,7 @@ use smalti_core::runtime::{
     BiStream, Connection, ConnectionError, Endpoint, EndpointConfig, RecvStream, SendStream,
     Transport,
 };
-use smalti_core::time::{Duration, Instant};
-use smalti_core::wire::{FrameBuffer, HELLO_LEN_MAX, Hello, Side, WIRE_VERSIONS, encode_frame};
-use smalti_core::{GroupId, GroupKey, Network, NetworkBuilder, NetworkId, PeerId};
+use smalti_core::{GroupKey, Network, NetworkBuilder};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRONG_KEY: GroupKey = GroupKey::from_bytes([2; 32]);
@@ -438,7 +438,7 @@ async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
         let [Item::Offer { write, .. }] = recorded[..] else {
             panic!("{recorded:?}");
         };
-        let signature = smalti_core::wire::encode(&write.expect("it may write"));
+        let signature = smalti_base::wire::encode(&write.expect("it may write"));
         let signature = signature.expect("a signature can be encoded");
         let mut second = attacker.link().await;
         let fresh = attacker.offer_as(&second, KEY, WriteAccess::Writer(WRITE_KEY));
@@ -491,7 +491,7 @@ async fn a_member_without_the_write_key_that_speaks_as_a_writer_loses_its_link()
                 relay: None,
                 message,
             };
-            let payload = smalti_core::wire::encode(&envelope).expect("it can be encoded");
+            let payload = smalti_base::wire::encode(&envelope).expect("it can be encoded");
             link.say(&short_message(attacker.group, &payload)).await;
             assert_eq!(link.close_code().await, CloseCode::GROUP_NOT_WRITER);
         })

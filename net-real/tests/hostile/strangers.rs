@@ -6,10 +6,10 @@ use std::sync::Arc;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use smalti::QuicRuntime;
+use smalti_base::wire::Alpn;
 use smalti_core::discovery::Config;
 use smalti_core::network::CloseCode;
 use smalti_core::runtime::{Connection, ConnectionError, DialError};
-use smalti_core::wire::Alpn;
 use smalti_core::{Network, NetworkBuilder};
 
 use crate::by_hand::{Dialer, NETWORK, hello, loopback, write};

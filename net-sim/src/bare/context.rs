@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use smalti_core::time::{Instant, WallTime};
+use smalti_base::time::{Instant, WallTime};
 
 use super::queue::Queue;
 use crate::NodeIndex;

@@ -8,8 +8,8 @@
 //! [`Links`] and [`Datagrams`] are the networks that environments are made with.
 //!
 //! ```
-//! use smalti_core::protocol::Machine;
-//! use smalti_core::time::{Duration, Instant};
+//! use smalti_base::Machine;
+//! use smalti_base::time::{Duration, Instant};
 //! use smalti_sim::NodeIndex;
 //! use smalti_sim::bare::{Context, Datagrams, Environment, World};
 //! use smalti_sim::time::SimTime;
@@ -64,7 +64,7 @@ mod world;
 
 pub use context::{Context, Datagrams};
 pub use links::{LinkClosed, LinkConfig, LinkEvent, LinkId, LinkInput, Links};
-use smalti_core::protocol::Machine;
+use smalti_base::Machine;
 pub use world::World;
 
 use crate::NodeIndex;

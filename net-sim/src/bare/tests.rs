@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use smalti_core::protocol::Machine;
-use smalti_core::time::Instant;
+use smalti_base::Machine;
+use smalti_base::time::Instant;
 
 use super::*;
 use crate::NodeIndex;

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use smalti_core::protocol::Machine;
-use smalti_core::time::Instant;
+use smalti_base::Machine;
+use smalti_base::time::Instant;
 
 use super::context::{NodeStatus, Scheduled};
 use super::effort::Effort;

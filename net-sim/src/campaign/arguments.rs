@@ -52,13 +52,13 @@ pub(super) struct Shape {
     #[cfg(smalti_mutants)]
     #[arg(long, value_name = "NAME", value_parser = mutant)]
     #[serde(skip)]
-    pub(super) mutant: Option<smalti_core::protocol::Mutant>,
+    pub(super) mutant: Option<smalti_base::Mutant>,
 }
 
 /// The deliberate bug that is called so.
 #[cfg(smalti_mutants)]
-fn mutant(name: &str) -> Result<smalti_core::protocol::Mutant, String> {
-    let all = smalti_core::protocol::Mutant::ALL.iter();
+fn mutant(name: &str) -> Result<smalti_base::Mutant, String> {
+    let all = smalti_base::Mutant::ALL.iter();
     let found = all
         .map(|(mutant, _)| *mutant)
         .find(|it| format!("{it:?}") == name);

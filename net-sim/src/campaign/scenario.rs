@@ -74,7 +74,7 @@ pub struct Options {
     pub full_depth: bool,
     /// The rule that all members break.
     #[cfg(smalti_mutants)]
-    pub mutant: Option<smalti_core::protocol::Mutant>,
+    pub mutant: Option<smalti_base::Mutant>,
 }
 
 impl Options {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use smalti_core::id::{Digest, GroupId};
+use smalti_base::id::{Digest, GroupId};
 use smalti_core::witness::Held;
 
 use super::current::CurrentRun;

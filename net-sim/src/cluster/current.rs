@@ -2,8 +2,8 @@
 
 use std::cell::RefCell;
 
+use smalti_base::id::remember_signatures;
 use smalti_core::buggify::{Decide, decide_by};
-use smalti_core::id::remember_signatures;
 use smalti_core::witness::{Witness, witnessed_by};
 
 use super::agreement;

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::time::Instant;
 use smalti_core::runtime::BindError;
-use smalti_core::time::Instant;
 
 use super::state::{Life, Run, RunState};
 use crate::time::SimTime;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
-use smalti_core::time::Instant;
+use smalti_base::time::Instant;
 
 use super::agreement::Agreement;
 use super::alarm::Reading;

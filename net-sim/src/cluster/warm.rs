@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use smalti_core::id::{NetworkId, SecretKey};
+use smalti_base::id::{NetworkId, SecretKey};
 
 use super::simulation::Simulation;
 use super::state::{HostState, RunState};
@@ -19,7 +19,8 @@ use crate::time::{EPOCH, NodeClock, SimTime};
 /// ```
 /// use smalti_core::collections::{CollectionConfig, Map, Writer};
 /// use smalti_core::groups::Storage;
-/// use smalti_core::{Network, NetworkBuilder, unique_id};
+/// use smalti_core::{Network, NetworkBuilder};
+/// use smalti_base::unique_id;
 /// use smalti_sim::{Simulation, check};
 ///
 /// async fn open(network: &Network) -> Result<Writer<Map<u32, u32>>, Box<dyn std::error::Error + Send + Sync>> {

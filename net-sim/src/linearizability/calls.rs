@@ -15,7 +15,9 @@ use crate::history::{ClientId, History};
 /// The object is a state and a function: what an operation does to the state, and what it answers. Clones are the same.
 ///
 /// ```
-/// use smalti_core::{Network, collections::Map, unique_id};
+/// use smalti_core::Network;
+/// use smalti_core::collections::Map;
+/// use smalti_base::unique_id;
 /// use smalti_sim::{AppResult, Simulation, linearizability::Calls};
 ///
 /// #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

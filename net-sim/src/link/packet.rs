@@ -4,8 +4,8 @@ use std::hash::Hasher;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use smalti_core::id::PeerId;
-use smalti_core::wire::CloseCode;
+use smalti_base::id::PeerId;
+use smalti_base::wire::CloseCode;
 
 use crate::trace::TraceHasher;
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::{Buf, Bytes};
+use smalti_base::wire::CloseCode;
 use smalti_core::runtime::StreamError;
-use smalti_core::wire::CloseCode;
 
 use super::ranges::Ranges;
 use super::{SEND_BUFFER_MAX, STREAM_WINDOW};

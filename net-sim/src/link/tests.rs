@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use smalti_core::id::SecretKey;
+use smalti_base::id::SecretKey;
+use smalti_base::time::Instant;
+use smalti_base::wire::{CloseCode, Side};
 use smalti_core::runtime::{ConnectionError, StreamError};
-use smalti_core::time::Instant;
-use smalti_core::wire::{CloseCode, Side};
 
 use super::*;
 use crate::NodeIndex;

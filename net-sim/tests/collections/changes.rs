@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
 use smalti_core::collections::{Map, MapChange};
-use smalti_core::{StoreId, unique_id};
 use smalti_sim::Simulation;
 
 use crate::stay;

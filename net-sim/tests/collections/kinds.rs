@@ -3,8 +3,9 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
 use smalti_core::collections::{self, Cell, Inserted, Once, PriorityQueue, Set, WriteError};
-use smalti_core::{StoreId, unique_id};
 use smalti_sim::{AppResult, Simulation};
 
 use crate::stay;

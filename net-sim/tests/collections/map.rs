@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map, MapChange, OpenError, SyncConfig};
 use smalti_core::groups::Index;
-use smalti_core::{StoreId, unique_id};
 use smalti_sim::Simulation;
 use tokio::time::sleep;
 

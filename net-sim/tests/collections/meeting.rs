@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::collections::{
     CollectionConfig, Conflict, GenerationChangeCause, Map, MapChange, Version,
 };
 use smalti_core::discovery::PeerAddr;
 use smalti_core::groups::{CreationRule, GroupEvent};
-use smalti_core::{Network, StoreId, unique_id};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 

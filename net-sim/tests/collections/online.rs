@@ -4,8 +4,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
 use smalti_core::collections::Map;
-use smalti_core::{StoreId, unique_id};
 use smalti_sim::Simulation;
 use tokio::time::sleep;
 

@@ -4,9 +4,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapReader, OpenError};
 use smalti_core::groups::WriteKey;
-use smalti_core::{Network, StoreId, unique_id};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 

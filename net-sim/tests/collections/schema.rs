@@ -5,12 +5,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::StoreId;
+use smalti_base::schema::Difference;
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::collections::{
     CollectionConfig, Map, OpenError, SchemaConflict, Value, WriteError,
 };
 use smalti_core::groups::{CommandError, Stopped, Storage};
-use smalti_core::schema::Difference;
-use smalti_core::{Network, StoreId, unique_id};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 

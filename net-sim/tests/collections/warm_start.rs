@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map, Writer};
 use smalti_core::groups::Storage;
-use smalti_core::{Network, NetworkBuilder, StoreId, unique_id};
+use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::time::EPOCH;
 use smalti_sim::{AppResult, Simulation, WarmStart, sleep};
 

@@ -4,12 +4,14 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::{SecretKey, StoreId, UniqueId};
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::collections::{Map, MapWriter};
 use smalti_core::groups::{
     ApplyContext, Backup, Cursor, GroupKey, NoOp, Operation, OperationError, OperationRefused,
     Role, Serialized, StateMachine, Stopped, Storage,
 };
-use smalti_core::{Network, SecretKey, StoreId, UniqueId, unique_id};
 use smalti_sim::{AppResult, Simulation, check};
 use tokio::time::sleep;
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use smalti_core::{GroupKey, Network, PeerId};
+use smalti_base::id::PeerId;
+use smalti_core::{GroupKey, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{sleep, timeout};
 

@@ -5,11 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
+use smalti_base::id::UniqueId;
+use smalti_base::unique_id;
 use smalti_core::groups::{
     ApplyContext, ConsensusConfig, GroupEvent, GroupKey, RestoreError, Snapshot, StateMachine,
     Stopped,
 };
-use smalti_core::{Bytes, Network, UniqueId, unique_id};
+use smalti_core::{Bytes, Network};
 use smalti_sim::{AppResult, Cause, Simulation};
 use tokio::time::sleep;
 

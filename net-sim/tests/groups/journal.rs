@@ -6,11 +6,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::UniqueId;
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::groups::{
     ApplyContext, ConsensusConfig, CreationRule, Group, GroupKey, JoinError, Serialized,
     StateMachine, Storage,
 };
-use smalti_core::{Network, UniqueId, unique_id};
 
 /// A line that a host has written.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

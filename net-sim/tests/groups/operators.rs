@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::{GroupId, PeerId};
+use smalti_core::Network;
 use smalti_core::groups::{
     ConsensusConfig, GroupKey, GroupReport, Operation, OperationError, OperationRefused, Storage,
     WriteKey,
 };
-use smalti_core::{GroupId, Network, PeerId};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
@@ -204,7 +205,7 @@ async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
 #[test]
 fn only_operators_are_obeyed_and_named_ones_alone_where_writing_takes_a_key() {
     let names = Names::default();
-    let operator = smalti_core::SecretKey::from("operator");
+    let operator = smalti_base::id::SecretKey::from("operator");
     let id = operator.peer_id();
     // A network without a secret; "b" knows the operator, and "c" has a group with a write key.
     let of_host = [("a", false, false), ("b", true, false), ("c", true, true)];

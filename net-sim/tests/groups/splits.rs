@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use smalti_base::id::PeerId;
 use smalti_core::groups::{ConsensusConfig, Storage};
-use smalti_core::{Network, PeerId, Strong, Weak};
+use smalti_core::{Network, Strong, Weak};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 

@@ -4,8 +4,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
 use smalti_core::leases::{Lease, LeaseConfig, Leases};
-use smalti_core::{Network, StoreId, select, unique_id};
+use smalti_core::{Network, select};
 use smalti_sim::faults::{Churn, FaultPlan};
 use smalti_sim::{AppResult, Simulation, check};
 

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
 use smalti_core::collections::Map;
 use smalti_core::discovery::BootstrapPeer;
 use smalti_core::network::Backend;
 use smalti_core::runtime::Runtime;
-use smalti_core::{Network, NetworkBuilder, StoreId, unique_id};
+use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation, check};
 
 const SAID: StoreId = unique_id!("said");

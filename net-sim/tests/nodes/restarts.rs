@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::SecretKey;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::{Network, NetworkBuilder, SecretKey};
+use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::cluster::PORT;
 use smalti_sim::{AppResult, Simulation};
 

@@ -15,15 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use smalti_core::PeerId;
+use smalti_base::id::{Incarnation, NetworkId, PeerId, Tag};
+use smalti_base::wire::{
+    Alpn, FrameBuffer, HELLO_LEN_MAX, Hello, WIRE_VERSIONS, append_frame, decode, encode_frame,
+};
 use smalti_core::discovery::{Config, PeerAddr, SignedPeerEntry};
-use smalti_core::id::{Incarnation, NetworkId, Tag};
 use smalti_core::protocol::discovery::{MESSAGE_BYTES_MAX, Message, Priority};
 use smalti_core::runtime::{
     BiStream, Connection, Endpoint, EndpointConfig, RecvStream, SendStream, StreamError,
-};
-use smalti_core::wire::{
-    Alpn, FrameBuffer, HELLO_LEN_MAX, Hello, WIRE_VERSIONS, append_frame, decode, encode_frame,
 };
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{Instant, sleep, timeout};

@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_core::Network;
 use smalti_core::streams::{
     Consumer, ConsumerBuilder, ConsumerEvent, Criteria, Fold, History, Meta, Position, Producer,
     Start, TrySendError,
 };
-use smalti_core::{Network, PeerId};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::Streams;
 use smalti_sim::{AppResult, Simulation, check};

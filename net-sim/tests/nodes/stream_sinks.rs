@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::SinkExt;
+use smalti_base::wire::CloseCode;
 use smalti_core::streams::{ConsumerEvent, Raw};
-use smalti_core::wire::CloseCode;
 use smalti_sim::Simulation;
 
 #[test]

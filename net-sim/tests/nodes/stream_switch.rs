@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::SinkExt;
+use smalti_base::id::{PeerId, Tag};
+use smalti_core::Network;
 use smalti_core::streams::{ConsumerEvent, Raw};
-use smalti_core::{Network, PeerId, Tag};
 use smalti_sim::{AppResult, Simulation};
 
 const STREAM: &str = "numbers";

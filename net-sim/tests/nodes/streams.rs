@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::SinkExt;
+use smalti_base::id::{PeerId, StreamId};
+use smalti_core::Network;
 use smalti_core::streams::{ConsumerEvent, Raw};
-use smalti_core::{Network, PeerId, StreamId};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::Streams;
 use smalti_sim::{AppResult, Simulation};

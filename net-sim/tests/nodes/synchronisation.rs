@@ -1,6 +1,6 @@
 //! Synchronisation that is asked for.
 
-use smalti_core::PeerId;
+use smalti_base::id::PeerId;
 use smalti_core::discovery::{Error, PeerAddr, RequestError, SyncFailure};
 use smalti_sim::Simulation;
 

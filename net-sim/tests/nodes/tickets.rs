@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use futures_util::SinkExt;
+use smalti_base::id::{PeerId, StoreId};
+use smalti_base::time::WallTime;
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, Writer};
 use smalti_core::discovery::Event;
 use smalti_core::streams::ConsumerEvent;
 use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
 };
-use smalti_core::time::WallTime;
-use smalti_core::{Network, PeerId, StoreId, unique_id};
 use smalti_sim::{AppResult, Simulation, check};
 
 const PASS: TicketClass = unique_id!("pass");

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::collections::Map;
-use smalti_core::{Network, StoreId, unique_id};
 use smalti_sim::{AppResult, Simulation, takes_place};
 use tokio::time::{sleep, timeout};
 

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use smalti_base::id::StoreId;
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::collections::{Map, Set, Vec as SharedVec};
-use smalti_core::{Network, StoreId, unique_id};
 use smalti_sim::{AppResult, Simulation, takes_place};
 use tokio::time::sleep;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::time::WallTime;
 use smalti_core::Network;
 use smalti_core::discovery::{Catalog, CatalogWatch, Config};
-use smalti_core::id::{Incarnation, PeerId};
-use smalti_core::time::WallTime;
 use smalti_sim::time::EPOCH;
 use smalti_sim::{AppResult, Control, Simulation};
 use tokio::sync::Notify;

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use futures_util::SinkExt;
 use futures_util::future::join_all;
+use smalti_base::id::PeerId;
 use smalti_core::network::CloseCode;
 use smalti_core::streams::{ProducerEvent, Raw};
-use smalti_core::{Consumer, Network, PeerId};
+use smalti_core::{Consumer, Network};
 use smalti_sim::rng::{Streams, below};
 use smalti_sim::{AppResult, Control, Simulation};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::SinkExt;
 use serde::{Deserialize, Serialize};
-use smalti_core::id::{Incarnation, PeerId};
+use smalti_base::id::{Incarnation, PeerId};
 use smalti_core::streams::ConsumerEvent;
 use smalti_core::{Consumer, Network, Producer, watch};
 use smalti_sim::{AppResult, sleep};

@@ -84,7 +84,7 @@ pub(super) fn is_fresh(version: Version, acknowledged: &Acknowledged) -> Result<
 #[cfg(test)]
 pub(super) fn version(generation: u8, index: u64) -> Version {
     Version {
-        generation: Generation(smalti_core::Digest::from_bytes([generation; 32])),
+        generation: Generation(smalti_base::id::Digest::from_bytes([generation; 32])),
         index: Index(index),
     }
 }

@@ -277,7 +277,7 @@ impl Slots {
 
 #[cfg(test)]
 mod tests {
-    use smalti_core::Digest;
+    use smalti_base::id::Digest;
 
     use super::*;
 

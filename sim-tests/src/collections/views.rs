@@ -38,7 +38,7 @@ impl<T: Clone + PartialEq + Debug> Views<T> {
 
 #[cfg(test)]
 mod tests {
-    use smalti_core::Digest;
+    use smalti_base::id::Digest;
 
     use super::*;
 

@@ -10,12 +10,13 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti::tickets::{Jwt, JwtTicketBuilder, RenewalError, SigningKey};
+use smalti_base::id::SecretKey;
 use smalti_core::groups::{
     ConsensusConfig, Discarded, Events, GenerationChange, Group, GroupEvent, GroupKey, GroupStatus,
     Index, JoinError, Queried, QueryError, Recovery, Stopped, Storage, Version,
 };
 use smalti_core::network::Error as NetworkError;
-use smalti_core::{Network, SecretKey, Strong, Weak, watch};
+use smalti_core::{Network, Strong, Weak, watch};
 use smalti_sim::history::ClientId;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;
@@ -54,7 +55,7 @@ pub(super) struct Setting {
 #[cfg(smalti_mutants)]
 impl Setting {
     /// The same, with a rule that all members break.
-    pub(super) fn with_mutant(mut self, mutant: Option<smalti_core::protocol::Mutant>) -> Self {
+    pub(super) fn with_mutant(mut self, mutant: Option<smalti_base::Mutant>) -> Self {
         self.config.mutant = mutant;
         self
     }

@@ -227,8 +227,8 @@ fn upto(applied: &Applied, index: u64) -> &Applied {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::Digest;
     use smalti_core::groups::Index;
-    use smalti_core::id::Digest;
 
     use super::*;
 

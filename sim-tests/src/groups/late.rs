@@ -6,10 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{PeerId, UniqueId};
+use smalti_base::unique_id;
+use smalti_core::Network;
 use smalti_core::groups::{
     ApplyContext, BondsConfig, ConsensusConfig, Group, GroupKey, Serialized, StateMachine, Storage,
 };
-use smalti_core::{Network, PeerId, UniqueId, unique_id};
 use smalti_sim::faults::{FaultPlan, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below};
 use smalti_sim::{AppResult, Control, Simulation, sleep};

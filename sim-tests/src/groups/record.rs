@@ -332,8 +332,8 @@ impl Record {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::Digest;
     use smalti_core::groups::{Index, Stopped};
-    use smalti_core::id::Digest;
 
     use super::*;
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::UniqueId;
+use smalti_base::unique_id;
 use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
-use smalti_core::{UniqueId, unique_id};
 use smalti_sim::linearizability::Model;
 
 /// What is done with a register, which holds 0 at first.

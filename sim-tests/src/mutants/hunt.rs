@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use smalti_core::protocol::Mutant;
+use smalti_base::Mutant;
 use smalti_sim::Seeds;
 use smalti_sim::campaign::{
     Misuse, Options, Order, Progress, Scenario, Smallest, Stopwatch, for_each_seed, run_seed,

@@ -5,7 +5,7 @@ use std::hash::Hasher;
 
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
-use smalti_core::wire::FRAME_HEADER_LEN;
+use smalti_base::wire::FRAME_HEADER_LEN;
 use smalti_sim::trace::TraceHasher;
 
 /// The digest of the bytes that `message` takes on the wire.

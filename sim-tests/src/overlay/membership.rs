@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use smalti_core::id::{Incarnation, PeerId, SecretKey};
-use smalti_core::time::WallTime;
-use smalti_core::wire::PeerAddr;
+use smalti_base::id::{Incarnation, PeerId, SecretKey};
+use smalti_base::time::WallTime;
+use smalti_base::wire::PeerAddr;
 use smalti_sim::NodeIndex;
 use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;

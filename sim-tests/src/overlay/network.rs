@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use smalti_core::id::{Incarnation, NetworkId};
+use smalti_base::id::{Incarnation, NetworkId};
+use smalti_base::time::WallTime;
+use smalti_base::unique_id;
+use smalti_base::wire::PeerAddr;
 use smalti_core::protocol::discovery::{
     Config, Discovery, Event, Identity, Input, Message, Output, RequestError, SyncMessage,
 };
-use smalti_core::time::WallTime;
-use smalti_core::unique_id;
-use smalti_core::wire::PeerAddr;
 use smalti_sim::bare::{Context, Environment, LinkEvent, World};
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use smalti_core::id::Tag;
+use smalti_base::id::Tag;
+use smalti_base::wire::PeerAddr;
 use smalti_core::protocol::discovery::{
     Command, Config, Input, LocalChange, RequestId, VerifiedEntry,
 };
 use smalti_core::protocol::tickets::{Mark, Marks, TicketClass};
-use smalti_core::wire::PeerAddr;
 use smalti_sim::NodeIndex;
 use smalti_sim::bare::World;
 use smalti_sim::faults::{FaultSchedule, Latency, LinkFaults};
@@ -83,7 +83,7 @@ impl Scenario for Scale {
             // As a node announces itself that has tickets of one class.
             let mark = Mark::of(&[1; 16], std::iter::empty());
             let marks = Marks::default().with(TicketClass::from("a class"), Some(mark));
-            let marks = smalti_core::wire::encode(&marks).expect("marks can be encoded");
+            let marks = smalti_base::wire::encode(&marks).expect("marks can be encoded");
             let marks = LocalChange::SetExtension(Marks::EXTENSION, marks.into());
             let with_ticket = announce(world, node, marks, nodes - 1, measured)?;
             if with_ticket * 10 > plain * 11 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti_core::PeerId;
+use smalti_base::id::PeerId;
 use smalti_core::protocol::consensus::{
     CallId, CommandsBuilder, Generation, Index, Input, Outcome, ReadError, ReadId, Version,
 };

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use smalti_core::id::GroupId;
+use smalti_base::id::GroupId;
+use smalti_base::unique_id;
 use smalti_core::protocol::consensus::{
     CallId, Config, CreationRule, Discarded, Envelope, Event, Generation, Identity, Input,
     LeadershipPreference, Member, Message, Outcome, Output, ReadError, Rejection, Relay,
@@ -11,7 +12,6 @@ use smalti_core::protocol::consensus::{
 };
 use smalti_core::protocol::group::{GroupMachine, Reply};
 use smalti_core::testing::{Expected, Ledger, Registers, Rules, Seen};
-use smalti_core::unique_id;
 use smalti_sim::bare::{Context, Environment, World};
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;

@@ -3,15 +3,15 @@
 use std::ops::Deref;
 use std::time::Duration;
 
-use smalti_core::id::{Incarnation, PeerId};
-use smalti_core::protocol::Machine;
+use smalti_base::Machine;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::time::Instant;
 use smalti_core::protocol::consensus::{
     AppendOutcome, Envelope, Generation, Index, Input, Member, Message, Output, ReadId, Relay, Run,
     Term, Vote,
 };
 use smalti_core::protocol::group::GroupMachine;
 use smalti_core::testing::Registers;
-use smalti_core::time::Instant;
 
 /// A machine and its driver.
 pub(super) struct Driven {
@@ -232,10 +232,10 @@ impl Machine for Driven {
 
 #[cfg(test)]
 mod tests {
-    use smalti_core::id::GroupId;
+    use smalti_base::id::GroupId;
+    use smalti_base::unique_id;
     use smalti_core::protocol::consensus::{Identity, LeadershipPreference};
     use smalti_core::testing::{Rules, without_decider};
-    use smalti_core::unique_id;
     use smalti_sim::NodeIndex;
     use smalti_sim::rng::Streams;
 

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use smalti_core::id::{Incarnation, PeerId};
+use smalti_base::id::{Incarnation, PeerId};
 use smalti_core::protocol::consensus::{
     AppendOutcome, Configuration, Generation, Index, Member, Message, Payload, ReadId, Role, Run,
     Status, Term,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::id::Incarnation;
+use smalti_base::id::Incarnation;
 use smalti_core::protocol::consensus::Envelope;
 use smalti_core::protocol::group::{Former, Reply};
 use smalti_sim::NodeIndex;

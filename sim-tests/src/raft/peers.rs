@@ -1,6 +1,6 @@
 //! Which node a peer id belongs to.
 
-use smalti_core::id::{Digest, PeerId};
+use smalti_base::id::{Digest, PeerId};
 use smalti_sim::NodeIndex;
 
 /// The id of a node. Not in the order of the numbers, which its last byte tells.

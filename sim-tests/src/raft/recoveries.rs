@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
 use smalti_core::protocol::consensus::{
     Configuration, Envelope, Generation, Index, Inquiry, Member, Message, Position, Recovery, Role,
     Version, Vote,

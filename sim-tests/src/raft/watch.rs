@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
 use smalti_core::protocol::consensus::{
     CallId, Outcome, Phase, Position, ReadId, Role, Status, Term, Version,
 };

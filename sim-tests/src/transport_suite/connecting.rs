@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
-use smalti_core::id::SecretKey;
+use smalti_base::id::SecretKey;
+use smalti_base::time::Duration;
+use smalti_base::wire::Side;
 use smalti_core::runtime::{Connection, DialError, SendDatagramError};
-use smalti_core::time::Duration;
-use smalti_core::wire::Side;
 
 use super::{ECHO, Node, OTHER, Pair, UNKNOWN, World};
 
@@ -151,7 +151,7 @@ pub async fn many_protocols_share_one_socket(world: World) {
     assert_eq!(accepted.protocol(), OTHER);
     assert_eq!(dialled.remote_address(), pair.a_to_b.remote_address());
     assert_eq!(accepted.remote_address(), pair.b_to_a.remote_address());
-    dialled.close(smalti_core::wire::CloseCode::IDLE, "");
+    dialled.close(smalti_base::wire::CloseCode::IDLE, "");
     pair.a.within("the close", accepted.closed()).await;
     assert_eq!(pair.a_to_b.close_reason(), None);
 }
@@ -271,7 +271,7 @@ pub async fn the_clock_runs_and_wakes(world: World) {
     clock.sleep_until(deadline, "a deadline to come").await;
     assert!(clock.now() >= deadline);
     clock.sleep_until(deadline, "a deadline past").await;
-    let never = clock.sleep_until(smalti_core::time::Instant::FAR_FUTURE, "never");
+    let never = clock.sleep_until(smalti_base::time::Instant::FAR_FUTURE, "never");
     assert!(never.now_or_never().is_none());
 }
 

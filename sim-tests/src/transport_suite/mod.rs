@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use smalti_core::id::SecretKey;
+use smalti_base::id::SecretKey;
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
 use smalti_core::runtime::{
     BiStream, BoxFuture, Connection, DialError, Endpoint, EndpointConfig, RecvStream, Runtime,
     SendStream, StreamError,
 };
-use smalti_core::time::Duration;
-use smalti_core::wire::Alpn;
 
 /// Makes a test of each function of the suite; `$run` is a `fn(Case)` that runs it in some world.
 #[macro_export]

@@ -8,9 +8,11 @@ use std::time::Duration;
 use futures_util::SinkExt;
 use futures_util::future::{try_join, try_join3};
 use serde::{Deserialize, Serialize};
+use smalti_base::id::UniqueId;
+use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map, Value, WriteError};
 use smalti_core::groups::{CommandError, ConsensusConfig, GroupKey, StateMachine, Storage};
-use smalti_core::{Datum, Network, Strong, UniqueId, unique_id};
+use smalti_core::{Datum, Network, Strong};
 
 use super::told::{Place, Said};
 

@@ -1,7 +1,7 @@
 //! The version that nodes are given: fields were added, moved and widened, and there is a command more.
 
 use serde::{Deserialize, Serialize};
-use smalti_core::UniqueId;
+use smalti_base::id::UniqueId;
 use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
 
 use super::application::{Counts, SIGNATURE, Version};

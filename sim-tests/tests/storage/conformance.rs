@@ -2,7 +2,7 @@
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti_core::id::GroupId;
+use smalti_base::id::GroupId;
 use smalti_core::protocol::consensus::{Storage, StorageError, Write};
 use smalti_core::protocol::raft::InMemoryStorage;
 use smalti_sim::disk::SimDisk;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rand::RngExt;
-use smalti_core::id::GroupId;
+use smalti_base::id::GroupId;
 use smalti_core::protocol::consensus::{
     Index, Position, StagedChunk, Storage, StorageError, Term, Write,
 };

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use smalti::storage::RedbStorage;
-use smalti_core::id::{GroupId, SecretKey};
+use smalti_base::id::{GroupId, SecretKey};
 use smalti_core::protocol::consensus::{Recovered, Storage, StorageError};
 use smalti_sim::disk::SimDisk;
 

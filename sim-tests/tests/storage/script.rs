@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
-use smalti_core::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_core::protocol::consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Member,
     Owner, Payload, Position, Run, Runs, Seal, Sequence, SessionId, StagedChunk, Term, Weight,

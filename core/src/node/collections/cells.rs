@@ -116,8 +116,9 @@ mod tests {
     use std::pin::pin;
     use std::sync::Arc;
 
+    use smalti_base::id::StoreId;
+
     use super::*;
-    use crate::StoreId;
     use crate::node::alone::{Alone, poll};
     use crate::node::collections::{CollectionConfig, SyncConfig};
     use crate::node::groups::Storage;

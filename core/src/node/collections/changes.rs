@@ -259,8 +259,9 @@ impl<C: Collection> fmt::Debug for Changes<C> {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::Digest;
+
     use super::*;
-    use crate::id::Digest;
 
     fn version(generation: u8, index: u64) -> Option<Version> {
         Some(Version {

@@ -1,11 +1,12 @@
 //! How a node keeps a collection.
 
-use crate::id::{Digest, StoreId};
+use smalti_base::id::{Digest, StoreId};
+use smalti_base::time::Duration;
+
 use crate::node::groups::{COMMAND_TIMEOUT, Storage};
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::protocol::consensus::{Config, CreationRule};
 use crate::protocol::keys::{GroupKey, WriteKey, WriteVerifier};
-use crate::time::Duration;
 
 /// How this node keeps a collection. Nodes may differ, and each may be restarted with other settings while the others go on, but for
 /// these: all must give the same secrets, or the verifier in place of the write secret, else they have different collections; and
@@ -191,7 +192,9 @@ impl CollectionConfig {
     /// ```
     /// use smalti_core::collections::{CollectionConfig, Map, OpenError};
     /// use smalti_core::groups::{WriteKey, WriteVerifier};
-    /// use smalti_core::{Network, StoreId, unique_id};
+    /// use smalti_core::Network;
+    /// use smalti_base::id::StoreId;
+    /// use smalti_base::unique_id;
     ///
     /// const PRICES: StoreId = unique_id!("prices");
     /// type Prices = Map<String, u64>;

@@ -2,12 +2,13 @@
 
 use std::future::Future;
 
+use smalti_base::id::{StoreId, StreamId};
+
 use super::config::CollectionConfig;
 use super::error::OpenError;
 use super::handle::{Reader, Writer};
 use super::opened::{Role, open};
 use crate::datum::Datum;
-use crate::id::{StoreId, StreamId};
 use crate::node::Network;
 use crate::node::streams::{Consumer, ConsumerBuilder, Producer, ProducerBuilder};
 use crate::protocol::collections::Collection;

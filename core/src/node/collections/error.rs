@@ -149,8 +149,9 @@ impl<C> std::error::Error for WriteError<C> {}
 mod tests {
     use std::sync::Arc;
 
+    use smalti_base::id::StoreId;
+
     use super::*;
-    use crate::StoreId;
     use crate::node::alone::Alone;
     use crate::protocol::collections::{Cell, Map};
 

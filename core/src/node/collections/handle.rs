@@ -6,6 +6,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
+use smalti_base::id::{PeerId, StoreId};
 
 use super::changes::Changes;
 use super::error::{OpenError, WriteError};
@@ -14,7 +15,6 @@ use super::member::State;
 use super::opened::{Committed, Opened};
 use super::view::View;
 use super::when::When;
-use crate::id::{PeerId, StoreId};
 use crate::node::events::Events;
 use crate::node::groups::{
     CommandError, Discarded, Executed, GroupEvent, GroupStatus, QueryError, Snapshot as _,
@@ -232,7 +232,7 @@ impl<C: Collection> Writer<C> {
     /// ```
     /// use smalti_core::collections::{Map, Writer};
     ///
-    /// async fn on_demand(prices: &Writer<Map<String, u64>>, are_gone: impl Fn(&[smalti_core::PeerId]) -> bool) {
+    /// async fn on_demand(prices: &Writer<Map<String, u64>>, are_gone: impl Fn(&[smalti_base::id::PeerId]) -> bool) {
     ///     if prices.when().quorum_lost().await && prices.missing_writers().is_some_and(|missing| are_gone(&missing)) {
     ///         prices.recover();
     ///     }

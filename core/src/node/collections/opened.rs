@@ -6,12 +6,14 @@
 
 use std::sync::Arc;
 
+use smalti_base::id::StoreId;
+use smalti_base::wire::DecodeError;
+
 use super::changes::Follower;
 use super::config::CollectionConfig;
 use super::error::{OpenError, WriteError};
 use super::member::{Member, Shared};
 use super::view::Seen;
-use crate::id::StoreId;
 use crate::node::Network;
 use crate::node::events::Events;
 use crate::node::groups::{
@@ -25,7 +27,6 @@ use crate::protocol::collections::{
 };
 use crate::protocol::consensus::{CONDITIONS_SINCE, LeadershipPreference, Version};
 use crate::runtime::BoxFuture;
-use crate::wire::DecodeError;
 
 /// The purpose that a collection is opened for.
 #[derive(Clone, Copy, PartialEq, Eq)]

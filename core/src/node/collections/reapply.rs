@@ -9,6 +9,7 @@ use std::vec::Vec as List;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::wire;
 
 use super::error::WriteError;
 use super::handle::Writer;
@@ -19,7 +20,6 @@ use crate::protocol::collections::{
     Once, OnceOperation, Operations, PriorityQueue, QueueOperation, Set, Ticket, Value, Vec,
     VecOperation, Written,
 };
-use crate::wire;
 
 /// A batch is committed once its operations are so long.
 const BATCH_LEN: usize = 1 << 20;
@@ -315,8 +315,9 @@ impl<T: Value> Writer<Once<T>> {
 mod tests {
     use std::sync::Arc;
 
+    use smalti_base::id::StoreId;
+
     use super::*;
-    use crate::StoreId;
     use crate::node::alone::Alone;
 
     /// Opens what is discarded and what goes on, writes to both, and gives what was made of the first there.

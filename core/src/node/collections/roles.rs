@@ -11,7 +11,7 @@ macro_rules! roles {
             /// [`OpenError`](crate::collections::OpenError), for example where this node has it open already.
             pub async fn writer(
                 network: &crate::Network,
-                id: impl Into<crate::StoreId>,
+                id: impl Into<smalti_base::id::StoreId>,
             ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
                 use crate::node::collections::opened::{Role, open};
                 let opened = open::<Self>(network, id.into(), Default::default(), Role::Writer);
@@ -24,7 +24,7 @@ macro_rules! roles {
             /// [`OpenError`](crate::collections::OpenError).
             pub async fn writer_with_config(
                 network: &crate::Network,
-                id: impl Into<crate::StoreId>,
+                id: impl Into<smalti_base::id::StoreId>,
                 config: crate::collections::CollectionConfig,
             ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
                 use crate::node::collections::opened::{Role, open};
@@ -38,7 +38,7 @@ macro_rules! roles {
             /// [`OpenError`](crate::collections::OpenError), for example where the collection has other keys.
             pub async fn online_writer(
                 network: &crate::Network,
-                id: impl Into<crate::StoreId>,
+                id: impl Into<smalti_base::id::StoreId>,
             ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
                 use crate::node::collections::opened::{Role, open};
                 let opened = open::<Self>(network, id.into(), Default::default(), Role::OnlineWriter);
@@ -51,7 +51,7 @@ macro_rules! roles {
             /// [`OpenError`](crate::collections::OpenError).
             pub async fn online_writer_with_config(
                 network: &crate::Network,
-                id: impl Into<crate::StoreId>,
+                id: impl Into<smalti_base::id::StoreId>,
                 config: crate::collections::CollectionConfig,
             ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
                 use crate::node::collections::opened::{Role, open};
@@ -66,7 +66,7 @@ macro_rules! roles {
             /// [`OpenError`](crate::collections::OpenError), for example where this node has it open already.
             pub async fn reader(
                 network: &crate::Network,
-                id: impl Into<crate::StoreId>,
+                id: impl Into<smalti_base::id::StoreId>,
             ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
                 use crate::node::collections::opened::{Role, open};
                 let opened = open::<Self>(network, id.into(), Default::default(), Role::Reader);
@@ -79,7 +79,7 @@ macro_rules! roles {
             /// [`OpenError`](crate::collections::OpenError).
             pub async fn reader_with_config(
                 network: &crate::Network,
-                id: impl Into<crate::StoreId>,
+                id: impl Into<smalti_base::id::StoreId>,
                 config: crate::collections::CollectionConfig,
             ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
                 use crate::node::collections::opened::{Role, open};
@@ -93,7 +93,7 @@ macro_rules! roles {
             /// [`OpenError`](crate::collections::OpenError), for example where the collection has other keys.
             pub async fn online_reader(
                 network: &crate::Network,
-                id: impl Into<crate::StoreId>,
+                id: impl Into<smalti_base::id::StoreId>,
             ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
                 use crate::node::collections::opened::{Role, open};
                 let opened = open::<Self>(network, id.into(), Default::default(), Role::OnlineReader);
@@ -106,7 +106,7 @@ macro_rules! roles {
             /// [`OpenError`](crate::collections::OpenError).
             pub async fn online_reader_with_config(
                 network: &crate::Network,
-                id: impl Into<crate::StoreId>,
+                id: impl Into<smalti_base::id::StoreId>,
                 config: crate::collections::CollectionConfig,
             ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
                 use crate::node::collections::opened::{Role, open};

@@ -187,9 +187,9 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use serde::{Deserialize, Serialize};
+    use smalti_base::id::Digest;
 
     use super::*;
-    use crate::id::Digest;
     use crate::protocol::collections::{Batch, Map, Outcome, Value};
     use crate::protocol::consensus::{Generation, Index};
 

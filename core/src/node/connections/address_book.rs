@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::id::PeerId;
-use crate::wire::{HostAddr, PeerAddr};
+use smalti_base::id::PeerId;
+use smalti_base::wire::{HostAddr, PeerAddr};
 
 /// Addresses kept for one peer of each origin.
 const ADDRESSES_PER_PEER_MAX: usize = 8;

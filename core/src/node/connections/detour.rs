@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
 use tokio::sync::oneshot;
 
 use super::{Connections, LinkError};
-use crate::id::PeerId;
 use crate::protocol::ways::{RELAY_ALPN, is_made_up};
 use crate::runtime::Connection;
-use crate::time::Duration;
-use crate::wire::Alpn;
 
 /// How long a peer is dialled before a relay is asked too. Where none leads to it, they are asked again each time that the time has doubled.
 const RELAY_AFTER: Duration = Duration::from_millis(500);

@@ -1,8 +1,9 @@
 //! Why a link to a peer is not to be had, or ended.
 
-use crate::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::wire::{CloseCode, DecodeError, FrameError, HelloError};
+
 use crate::runtime::{ConnectionError, DialError, StreamError};
-use crate::wire::{CloseCode, DecodeError, FrameError, HelloError};
 
 /// A link to a peer cannot be opened, or has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
-
-use super::LinkError;
-use crate::id::{Incarnation, NetworkId, PeerId};
-use crate::node::framed::{FrameReadError, FrameReader, write_all};
-use crate::runtime::{BiStream, Connection, ConnectionError, SendStream, StreamError};
-use crate::wire::{
+use smalti_base::id::{Incarnation, NetworkId, PeerId};
+use smalti_base::wire::{
     HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, NetworkSecret, Side, WIRE_VERSIONS,
     decode, encode_frame,
 };
+
+use super::LinkError;
+use crate::node::framed::{FrameReadError, FrameReader, write_all};
+use crate::runtime::{BiStream, Connection, ConnectionError, SendStream, StreamError};
 
 /// The identity that this node proves to its peers, and the secrets by which it lets them in.
 pub(crate) struct LocalIdentity {

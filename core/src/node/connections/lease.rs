@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use smalti_base::crossing::Candidate;
+use smalti_base::id::Incarnation;
+use smalti_base::time::Duration;
+use smalti_base::wire::CloseCode;
+
 use super::LinkError;
 use super::handshake::Greeted;
-use crate::id::Incarnation;
 use crate::node::tasks::Tasks;
-use crate::protocol::crossing::Candidate;
 use crate::runtime::Connection;
-use crate::time::Duration;
 use crate::watch;
-use crate::wire::CloseCode;
 
 /// How long an unused connection is kept, in case that it is needed again.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

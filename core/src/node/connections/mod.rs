@@ -19,18 +19,19 @@ pub use error::LinkError;
 pub(crate) use handshake::LocalIdentity;
 use lease::Admitted;
 pub(crate) use lease::Lease;
+use smalti_base::crossing;
+use smalti_base::crossing::Verdict;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::time::Duration;
+use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, PeerAddr};
 use tokio::sync::{Semaphore, mpsc};
 use tracing::Instrument;
 
 use super::link::{Link, Protocol};
 use super::tasks::Tasks;
-use crate::id::{Incarnation, PeerId};
-use crate::protocol::crossing::{self, Verdict};
 use crate::protocol::discovery::BootstrapPeer;
 use crate::runtime::{BiStream, Connection, ConnectionError, Endpoint};
-use crate::time::Duration;
 use crate::watch;
-use crate::wire::{Alpn, CloseCode, HELLO_TIMEOUT, PeerAddr};
 
 /// Connections of peers that have not said hello yet. Beyond it new ones are closed at once.
 const UNADMITTED_MAX: usize = 1_024;

@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::{ADDRESSES_MAX, Alpn, HostAddr};
+
 use super::{Connections, LinkError};
-use crate::id::PeerId;
 use crate::runtime::{Connection, DialError};
-use crate::time::Duration;
-use crate::wire::{ADDRESSES_MAX, Alpn, HostAddr};
 
 /// How long a resolver may take.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);

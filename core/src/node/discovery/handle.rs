@@ -3,12 +3,14 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use smalti_base::id::{PeerId, Tag};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::PeerAddr;
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::renewal::{self, RenewalError};
 use super::wallet::{self, Audience, NotTaken, Wallet};
 use super::worker::Event as WorkerEvent;
-use crate::id::{PeerId, Tag};
 use crate::node::connections::{Connections, LinkError};
 use crate::node::events::{EventsLagged, listen};
 use crate::node::tasks::Tasks;
@@ -17,9 +19,7 @@ use crate::protocol::discovery::{
     SignedPeerEntry, VerifiedEntry,
 };
 use crate::protocol::tickets::{Marks, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass};
-use crate::time::{Duration, Instant};
 use crate::watch;
-use crate::wire::PeerAddr;
 
 /// Finds the peers of a node. A clone is the same discovery.
 #[derive(Clone)]

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::future::Future;
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::wire::Alpn;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::worker::Event;
-use crate::id::PeerId;
 use crate::node::connections::{Connections, LinkError};
 use crate::node::link::{Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
 use crate::node::tasks::Tasks;
@@ -16,7 +17,6 @@ use crate::protocol::discovery::{
     BootstrapPeer, Catalog, MESSAGE_BYTES_MAX, Message, SignedPeerEntry,
 };
 use crate::watch;
-use crate::wire::Alpn;
 
 /// Messages between neighbours of the overlay.
 pub(crate) struct Gossip;

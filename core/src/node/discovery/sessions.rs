@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::wire::Alpn;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::worker::Event;
-use crate::id::PeerId;
 use crate::node::connections::{Connections, LinkError};
 use crate::node::link::{Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
 use crate::node::tasks::Tasks;
@@ -15,7 +16,6 @@ use crate::protocol::discovery::{
     Catalog, MESSAGE_BYTES_MAX, SessionId, SignedPeerEntry, SyncMessage,
 };
 use crate::watch;
-use crate::wire::Alpn;
 
 /// The exchange of catalogs.
 pub(crate) struct CatalogSync;

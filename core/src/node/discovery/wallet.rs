@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
 use tokio::sync::Semaphore;
 
-use crate::id::PeerId;
 use crate::node::connections::{Connections, LinkError, Listener};
 use crate::node::link::{Link, Protocol};
 use crate::node::tasks::Tasks;
@@ -15,8 +17,6 @@ use crate::protocol::tickets::{
     MESSAGE_LEN_MAX, Mark, Marks, Message, TICKET_BYTES_MAX, TICKETS_ALPN, TICKETS_MAX, Ticket,
     TicketClass,
 };
-use crate::time::Duration;
-use crate::wire::Alpn;
 
 /// So many peers are shown tickets at a time.
 const ASKING_MAX: usize = 1_024;

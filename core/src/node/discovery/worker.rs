@@ -6,12 +6,13 @@ use std::sync::{Arc, PoisonError};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant, WallTime};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::handle::{ClockNews, Discovery, Parts};
 use super::links::{Gossip, LinkId, Links};
 use super::sessions::{CatalogSync, Sessions};
-use crate::id::PeerId;
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::wallet::Wallet;
 use crate::node::driver::{Host, drive};
@@ -22,7 +23,6 @@ use crate::protocol::discovery::{
     RequestError, RequestId, SessionId, SyncMessage,
 };
 use crate::protocol::ways::Reachable;
-use crate::time::{Duration, Instant, WallTime};
 use crate::watch;
 
 /// What waits for the worker. Links and handles wait while it is full.

@@ -1,10 +1,10 @@
 //! One attempt of a call, at one handler.
 
 use bytes::Bytes;
+use smalti_base::id::Incarnation;
 
 use super::handle::Calls;
 use crate::datum::{Datum, DecodeError};
-use crate::id::Incarnation;
 use crate::node::connections::LinkError;
 use crate::node::link::{Link, LinkReceiver, LinkSender};
 use crate::protocol::functions::{Call, Message, PAYLOAD_LEN_MAX, Refusal, Types};

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use futures_core::Stream;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Digest, FunctionId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::attempt::{Answer, Sent};
@@ -17,7 +19,6 @@ use super::error::{CallError, payload};
 use super::handle::{Calls, Functions, Shared};
 use super::handler::CallContext;
 use crate::datum::Datum;
-use crate::id::{Digest, FunctionId, Incarnation, PeerId};
 use crate::node::connections::LinkError;
 use crate::node::meters::{FunctionMeter, Served};
 use crate::node::tasks::Tasks;
@@ -26,7 +27,6 @@ use crate::protocol::discovery::{Catalog, PeerEntry};
 use crate::protocol::functions::balance::Balance;
 use crate::protocol::functions::retries::{AfterLoss, Retries};
 use crate::protocol::functions::{Call, Described, Key, Offered, Refusal, Repeats};
-use crate::time::{Duration, Instant};
 
 /// How long a call may take, unless another time is set.
 const TIMEOUT: Duration = Duration::from_secs(30);

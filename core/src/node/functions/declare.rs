@@ -1,9 +1,10 @@
 //! Functions that are declared once and used by name.
 
+use smalti_base::id::{Digest, FunctionId};
+
 use super::caller::CallerBuilder;
 use super::handler::HandlerBuilder;
 use crate::datum::Datum;
-use crate::id::{Digest, FunctionId};
 use crate::node::Network;
 
 /// A function under the name of a type. [`function!`](crate::function) makes these.

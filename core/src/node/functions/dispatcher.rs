@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_sink::Sink;
+use smalti_base::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::PollSemaphore;
 
@@ -15,7 +16,6 @@ use crate::datum::{Datum, EncodeError};
 use crate::node::tasks::Tasks;
 use crate::protocol::functions::PAYLOAD_LEN_MAX;
 use crate::runtime::BoxFuture;
-use crate::time::Duration;
 
 /// Jobs that are handed out at a time, unless another number is given.
 const IN_FLIGHT: usize = 256;

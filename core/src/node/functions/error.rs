@@ -1,9 +1,9 @@
 //! What can go wrong with functions.
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::id::{Digest, FunctionId};
 
 use crate::datum::{Datum, DecodeError, EncodeError};
-use crate::id::{Digest, FunctionId};
 use crate::protocol::functions::{FUNCTIONS_MAX, PAYLOAD_LEN_MAX, Refusal};
 
 /// The error of a function that has none.

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use smalti_base::id::{Digest, FunctionId};
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -12,7 +15,6 @@ use super::error::HandlerError;
 use super::handler::HandlerBuilder;
 use super::serving::{Awaited, Incoming, Serve};
 use crate::datum::Datum;
-use crate::id::{Digest, FunctionId};
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::{Discovery, Error as DiscoveryError};
 use crate::node::link::{Link, Protocol};
@@ -24,8 +26,6 @@ use crate::protocol::functions::outcomes::Outcomes;
 use crate::protocol::functions::{
     CALL_LEN_MAX, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, Offered, Refusal,
 };
-use crate::time::Duration;
-use crate::wire::Alpn;
 
 /// The pause after the catalog has not taken what the node serves.
 const ANNOUNCE_AGAIN_AFTER: Duration = Duration::from_secs(5);

@@ -6,15 +6,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
+use smalti_base::id::{FunctionId, PeerId};
+use smalti_base::time::Instant;
 
 use super::error::HandlerError;
 use super::handle::Functions;
 use super::serving::{Server, Settings};
 use crate::datum::Datum;
-use crate::id::{FunctionId, PeerId};
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::protocol::functions::Key;
-use crate::time::Instant;
 
 /// Serves a function until it is dropped. Calls that were begun by then go on.
 #[must_use = "the function is served for as long as this is there"]

@@ -9,6 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::{StreamExt, stream};
+use smalti_base::id::{Digest, FunctionId, PeerId};
+use smalti_base::schema::Difference;
+use smalti_base::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::declare;
@@ -16,7 +19,6 @@ use super::error::payload;
 use super::handle::{Calls, Functions};
 use super::handler::CallContext;
 use crate::datum::Datum;
-use crate::id::{Digest, FunctionId, PeerId};
 use crate::node::connections::LinkError;
 use crate::node::link::{LinkReceiver, LinkSender};
 use crate::node::meters::{FunctionMeter, Served};
@@ -27,8 +29,6 @@ use crate::protocol::functions::{
     Call, Described, Key, Message, PAYLOAD_LEN_MAX, Refusal, Repeats, Types,
 };
 use crate::runtime::BoxFuture;
-use crate::schema::Difference;
-use crate::time::{Duration, Instant};
 use crate::watch;
 
 /// The bytes of requests that a handler has at a time, in KiB.

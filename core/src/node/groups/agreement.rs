@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-use crate::id::{Digest, PeerId};
+use smalti_base::id::{Digest, PeerId};
+
 use crate::protocol::consensus::{Generation, Index};
 
 /// So many states are kept in mind for each member.

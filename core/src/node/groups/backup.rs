@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, GroupId, UniqueId};
+use smalti_base::time::WallTime;
+use smalti_base::wire;
 use tokio::sync::oneshot;
 
 use super::calls::Outcomes;
@@ -13,14 +16,11 @@ use super::error::{QueryError, Stopped};
 use super::inbox::Event;
 use super::query::{Consistency, State};
 use super::registry::Groups;
-use crate::id::{Digest, GroupId, UniqueId};
 use crate::protocol::consensus::{
     BACKUPS_SINCE, FrozenState, Outcome, RestoreError, RestoreOutcome, RestoreStep,
     StateMachine as _, Version,
 };
 use crate::runtime::run_blocking;
-use crate::time::WallTime;
-use crate::wire;
 
 /// A file that holds a backup begins so.
 const MAGIC: &[u8] = b"smalti backup 1\n";
@@ -340,9 +340,10 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::StoreId;
+
     use super::*;
     use crate::collections::{Map, MapChange, Set};
-    use crate::id::StoreId;
     use crate::node::alone::Alone;
 
     #[test]

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use smalti_base::time::Duration;
+
 use super::erased::Erased;
 use super::error::JoinError;
 use super::handle::Group;
@@ -12,7 +14,6 @@ use super::registry::Groups;
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::protocol::consensus::{Config, CreationRule, Position};
 use crate::protocol::keys::{GroupKey, WriteKey, WriteVerifier};
-use crate::time::Duration;
 
 /// Time that a command is tried for before it is given up, unless another is set.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);

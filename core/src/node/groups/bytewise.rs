@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, UniqueId};
+use smalti_base::schema::Difference;
+use smalti_base::wire;
 
 use super::agreement::Digested;
 use super::commands::{Reader, Unread, Writer};
 use super::error::Stopped;
 use super::machine::{Snapshot, StateMachine};
-use crate::id::{Digest, UniqueId};
 use crate::protocol::consensus::{
     ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, RestoreError, Version,
 };
-use crate::schema::Difference;
-use crate::wire;
 
 /// The answer to a command, encoded. Every member must come to the same.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use smalti_base::time::{Duration, Instant};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::protocol::consensus::{CallId, Outcome, Version};
-use crate::time::{Duration, Instant};
 
 /// How the calls of one request have ended, by what the group has decided, as far as it has in
 /// time.

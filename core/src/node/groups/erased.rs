@@ -8,18 +8,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use smalti_base::id::{Digest, UniqueId};
+use smalti_base::wire;
 
 use super::agreement::Digested;
 use super::bytewise::{Answer, Bytewise, Typed};
 use super::commands::Writer;
 use super::error::Stopped;
 use super::machine::StateMachine;
-use crate::id::{Digest, UniqueId};
 use crate::protocol::consensus::{
     self, ApplyContext, FrozenState, LeadershipPreference, OutputsBuilder, Position, RestoreError,
     Version,
 };
-use crate::wire;
 
 /// Why a machine cannot go on.
 type Failed = Arc<OnceLock<Stopped>>;
@@ -271,12 +271,12 @@ mod tests {
 
     use serde::de::DeserializeOwned;
     use serde::{Deserialize, Serialize};
+    use smalti_base::{unique_id, wire};
 
     use super::*;
     use crate::node::groups::commands::introduced;
     use crate::node::groups::{Serialized, Snapshot};
     use crate::protocol::consensus::{Index, StateMachine as _, Term};
-    use crate::{unique_id, wire};
 
     /// Panics where it is told to, and refuses to have come to 100.
     #[derive(Default)]

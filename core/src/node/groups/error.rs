@@ -2,13 +2,14 @@
 
 use std::fmt;
 
-use crate::id::{GroupId, PeerId};
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::schema;
+
 use crate::protocol::consensus::{
     COMMAND_LEN_MAX, ConfigError, Difference, Generation, Index, Position, ReadError, StopReason,
     StorageError,
 };
 use crate::protocol::keys::WriteKeyMismatch;
-use crate::schema;
 
 /// A group cannot be joined.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -127,7 +128,7 @@ pub enum CommandError<C> {
         /// The command.
         command: C,
         /// Why.
-        error: crate::wire::EncodeError,
+        error: smalti_base::wire::EncodeError,
     },
     /// A voter has another version of the application, to which the command would mean less or nothing. Not applied. It can be
     /// executed once that node is upgraded.
@@ -177,7 +178,7 @@ pub enum CommandError<C> {
     /// It was applied, once; what it gave is no longer kept.
     OutputLost,
     /// It was applied, once; its output is not what this node's machine gives.
-    Undecodable(crate::wire::DecodeError),
+    Undecodable(smalti_base::wire::DecodeError),
 }
 
 impl<C> CommandError<C> {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::id::{GroupId, PeerId};
 
 use super::error::Stopped;
 use super::machine::Snapshot;
-use crate::id::{GroupId, PeerId};
 use crate::protocol::bonds::Refusal;
 use crate::protocol::consensus::{
     self, Difference, Generation, Index, Position, RestoreError, Version,

@@ -55,8 +55,9 @@ impl GenerationChanges {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::Digest;
+
     use super::*;
-    use crate::id::Digest;
     use crate::protocol::consensus::{self, Generation, Index, Version};
 
     fn change(n: u8) -> GenerationChange {

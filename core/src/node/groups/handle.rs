@@ -4,6 +4,9 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::schema::Schema;
+use smalti_base::time::Instant;
 use tracing::Instrument;
 
 use super::error::{CommandError, QueryError};
@@ -15,12 +18,9 @@ use super::membership::Membership;
 use super::pending::{Executed, Pending, PendingMany};
 use super::query::{self, Consistency, Queried};
 use super::view::{Bonds, GroupStatus, When};
-use crate::id::{GroupId, PeerId};
 use crate::node::events::Events;
 use crate::node::watched::Watched;
 use crate::protocol::consensus::{Config, Index, Position};
-use crate::schema::Schema;
-use crate::time::Instant;
 
 /// A group on this node: sends commands, asks queries, and says where the group stands.
 ///

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Outcomes;
 use super::creation::Decision;
 use super::query::{Consistency, Query};
 use super::switchboard::Inbox;
-use crate::id::PeerId;
 use crate::node::tickets::Gate;
 use crate::protocol::bonds::Refusal;
 use crate::protocol::consensus::{Commands, Envelope, Generation, Relay, StorageError, WriteId};
-use crate::time::Instant;
 
 /// Bytes of messages that wait for a worker. Beyond it messages are dropped, which consensus bears.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use smalti_base::id::{GroupId, Incarnation};
+use smalti_base::time::Duration;
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 
 use super::erased::Erased;
@@ -13,7 +15,6 @@ use super::membership::{BUDGET, Membership};
 use super::registry::{Groups, Joined};
 use super::view::GroupStatus;
 use super::worker::{Ended, Parts, Worker};
-use crate::id::{GroupId, Incarnation};
 use crate::node::events::BACKLOG;
 use crate::node::meters::GroupMeter;
 use crate::node::store::GroupStore;
@@ -23,7 +24,6 @@ use crate::protocol::consensus::{Config, Identity, Recovered, StorageClass};
 use crate::protocol::group::GroupMachine;
 use crate::protocol::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use crate::runtime::BoxFuture;
-use crate::time::Duration;
 use crate::watch;
 
 /// Where a group keeps what it must not forget. All members use the same kind: a node with another one takes no part, and

@@ -1,6 +1,7 @@
 //! Whether this node has all that was acknowledged before it heard its leader.
 
-use crate::id::PeerId;
+use smalti_base::id::PeerId;
+
 use crate::protocol::consensus::{Generation, Phase, ReadId, Status, Term};
 
 /// Somebody's leadership.
@@ -79,8 +80,9 @@ impl Level {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::Digest;
+
     use super::*;
-    use crate::id::Digest;
 
     fn leadership(term: u64, leader: u8) -> Option<Leadership> {
         Some(Leadership {

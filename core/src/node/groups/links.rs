@@ -7,17 +7,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::{Alpn, CloseCode};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::id::PeerId;
 use crate::node::connections::{Connections, Lease, LinkError};
 use crate::node::framed::{FrameReadError, FrameReader};
 use crate::node::link::{Link, Protocol, closed_for_long};
 use crate::node::tasks::Tasks;
 use crate::protocol::bonds::{FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId};
 use crate::runtime::{ConnectionError, SendStream, StreamError};
-use crate::time::Duration;
-use crate::wire::{Alpn, CloseCode};
 
 /// How long opening a link may take, the dial and a stream that the peer has no room for together.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,12 +3,12 @@
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::id::UniqueId;
+use smalti_base::schema::{Schema, TypeInfo};
+use smalti_base::wire::Values;
+use smalti_base::{schema, unique_id, wire};
 
-use crate::id::UniqueId;
 use crate::protocol::consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
-use crate::schema::{self, Schema, TypeInfo};
-use crate::unique_id;
-use crate::wire::{self, Values};
 
 /// What a group replicates: a function of the commands applied to it, in order, and of nothing
 /// else.
@@ -20,7 +20,8 @@ use crate::wire::{self, Values};
 /// ```
 /// use serde::{Deserialize, Serialize};
 /// use smalti_core::groups::{ApplyContext, Serialized, StateMachine};
-/// use smalti_core::{UniqueId, unique_id};
+/// use smalti_base::id::UniqueId;
+/// use smalti_base::unique_id;
 ///
 /// /// Counts, and says how far it has come.
 /// #[derive(Default)]
@@ -60,7 +61,7 @@ use crate::wire::{self, Values};
 /// ```
 pub trait StateMachine: Send + 'static {
     /// What changes the state. Bytes that nest deeper than 256 levels are no command: see
-    /// [`decode_bounded`](crate::wire::decode_bounded).
+    /// [`decode_bounded`](smalti_base::wire::decode_bounded).
     ///
     /// The type may change from one version of the application to the next, while members of both are in the group. Commands
     /// are read by the names of fields and variants, as serde reads JSON. A command that would mean less to a voter of the other
@@ -167,7 +168,7 @@ pub trait Snapshot: Send + Sized + 'static {
 }
 
 /// A state that is small enough to be encoded in one go, by its `Serialize`. It must not nest
-/// deeper than 256 levels: see [`decode_bounded`](crate::wire::decode_bounded).
+/// deeper than 256 levels: see [`decode_bounded`](smalti_base::wire::decode_bounded).
 ///
 /// The type may change from one version of the application to the next: the state is read by the names of fields and variants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

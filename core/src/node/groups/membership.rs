@@ -4,6 +4,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use smalti_base::id::GroupId;
+use smalti_base::time::{Duration, Instant};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -15,11 +17,9 @@ use super::generation_changes::GenerationChanges;
 use super::inbox::Event;
 use super::switchboard::Switchboard;
 use super::view::GroupStatus;
-use crate::id::GroupId;
 use crate::node::tasks::Tasks;
 use crate::node::watched::{Edge, Watched};
 use crate::protocol::consensus::{Commands, Config};
-use crate::time::{Duration, Instant};
 use crate::watch;
 
 /// The most that waiting commands may count for together: so many of them, and so many KiB.

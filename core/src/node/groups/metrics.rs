@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use smalti_base::id::GroupId;
+
 use super::view::GroupStatus;
-use crate::id::GroupId;
 use crate::node::meters::Durations;
 
 /// How a node stands in one of its groups, and what it has measured there.

@@ -1,8 +1,8 @@
 //! Admin commands for a group.
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
 
-use crate::id::PeerId;
 use crate::protocol::consensus::Position;
 
 /// An order of an operator to a group.

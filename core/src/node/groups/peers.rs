@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::id::{GroupId, PeerId};
+use smalti_base::id::{GroupId, PeerId};
+
 use crate::protocol::discovery::{Catalog, PeerEntry};
 
 /// Peers in groups whose entry says something else than in `earlier`, and the groups that it names
@@ -28,14 +29,14 @@ pub(super) fn changes(earlier: &Catalog, now: &Catalog) -> Vec<(PeerId, BTreeSet
 mod tests {
     use rand::SeedableRng;
     use rand_chacha::ChaCha8Rng;
+    use smalti_base::Machine;
+    use smalti_base::id::{Incarnation, NetworkId, SecretKey, Tag};
+    use smalti_base::time::{Duration, Instant, WallTime};
 
     use super::*;
-    use crate::id::{Incarnation, NetworkId, SecretKey, Tag};
-    use crate::protocol::Machine;
     use crate::protocol::discovery::{
         Command, Config, Discovery, GroupInfo, Identity, Input, LocalChange, RequestId, Selection,
     };
-    use crate::time::{Duration, Instant, WallTime};
 
     /// The discovery of a node.
     struct Node {

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::wire;
 use tokio::sync::oneshot;
 
 use super::bytewise::Answer;
@@ -20,7 +21,6 @@ use super::membership::{BUDGET, Membership};
 use crate::protocol::consensus::{
     COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Version,
 };
-use crate::wire;
 
 /// A command that is larger counts in the budget for so many bytes each time.
 pub(super) const COST_UNIT: usize = 1_024;

@@ -6,6 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +17,6 @@ use super::skipped::SkippedEntries;
 use super::switchboard::Switchboard;
 use super::view::GroupStatus;
 use super::{Stopped, links};
-use crate::id::{GroupId, PeerId};
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::{self, Discovery};
 use crate::node::groups::{GroupMetrics, Operation, OperationRefused};
@@ -28,7 +29,6 @@ use crate::protocol::bonds;
 use crate::protocol::consensus::{Generation, Position};
 use crate::protocol::discovery::{BootstrapPeer, Catalog, GroupInfo, LocalChange, Selection};
 use crate::runtime::Nearby;
-use crate::time::Duration;
 use crate::watch;
 
 /// How long the node waits for its decider to hear that it is gone.

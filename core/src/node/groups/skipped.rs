@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use smalti_base::id::GroupId;
 use tokio::sync::Mutex;
 
-use crate::id::GroupId;
 use crate::node::text_file;
 use crate::protocol::consensus::{Generation, Position};
 use crate::runtime::{Disk, Runtime};

@@ -12,18 +12,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Instant;
+use smalti_base::wire::{CloseCode, Side};
+use smalti_base::{Machine, wire};
 use tokio::sync::Notify;
 
 use super::links::{self, Groups, Outlet};
 use super::peers;
-use crate::id::{GroupId, PeerId};
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::{CatalogWatch, Discovery};
 use crate::node::link::Link;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{self, Decisions, Gate};
 use crate::node::timer::Timer;
-use crate::protocol::Machine;
 use crate::protocol::bonds::{
     self, BondInfo, Bonds, Event, GROUPS_EXPORTER_LABEL, HEARD_SINCE, Input, LinkId, Output,
     Refusal, Stats,
@@ -33,9 +35,7 @@ use crate::protocol::discovery::Catalog;
 use crate::protocol::group::{Former, Reply};
 use crate::protocol::keys::{GroupKey, WriteAccess};
 use crate::protocol::tickets::GateId;
-use crate::time::Instant;
 use crate::watch;
-use crate::wire::{self, CloseCode, Side};
 
 /// Groups that a node answers for though it has left them, at most.
 const FORMERS_MAX: usize = 64;

@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::future::join_all;
+use smalti_base::id::UniqueId;
+use smalti_base::unique_id;
 
 use super::membership::BUDGET;
 use super::pending::COST_UNIT;
@@ -19,7 +21,6 @@ use crate::node::alone::{Alone, poll};
 use crate::protocol::consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Version};
 use crate::protocol::keys::{GroupKey, WriteKey, WriteKeyMismatch};
 use crate::testing::without_decider;
-use crate::{UniqueId, unique_id};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 
@@ -429,7 +430,7 @@ fn who_is_online_after_a_restart_has_what_lies_above_its_snapshot() {
 #[cfg(smalti_mutants)]
 #[test]
 fn deliberate_bugs_are_noticed() {
-    use crate::protocol::{Mutant, assert_noticed};
+    use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [(Mutant, fn(Config)); 6] = [
         (Mutant::QueryWithinTurn, query_sees_all_before_it),
         (Mutant::TornStateTold, nothing_is_told_of_a_torn_state),

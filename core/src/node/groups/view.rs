@@ -7,12 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use smalti_base::id::PeerId;
 use tokio::sync::mpsc;
 
 use super::error::Stopped;
 use super::inbox::Event;
 use super::waiting::Waiting;
-use crate::id::PeerId;
 use crate::node::watched::{Edge, Watched};
 use crate::protocol::bonds::{BondInfo, BondState};
 use crate::protocol::consensus::{Generation, Index, Phase, Position, Role, Status, Term, Version};
@@ -412,8 +412,9 @@ const fn is_up(bond: &Bond) -> bool {
 mod tests {
     use std::task::Waker;
 
+    use smalti_base::id::Digest;
+
     use super::*;
-    use crate::id::Digest;
 
     fn peer(n: u8) -> PeerId {
         PeerId::from_bytes([n; 32])

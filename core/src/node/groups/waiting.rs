@@ -4,12 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::creation::{Decision, Sought};
-use crate::id::{GroupId, PeerId};
 use crate::protocol::consensus::{CreationRule, Difference, Role, Verdict};
 use crate::protocol::discovery::BootstrapPeer;
-use crate::time::{Duration, Instant};
 
 /// A node that waits for longer logs a warning.
 const WARNS_AFTER: Duration = Duration::from_secs(10);

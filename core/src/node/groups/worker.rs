@@ -7,6 +7,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{Machine, mutant, wire};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +27,6 @@ use super::query::{Consistency, Query};
 use super::switchboard::{Outgoing, Switchboard};
 use super::view::GroupStatus;
 use super::waiting::Wait;
-use crate::id::{GroupId, Incarnation, PeerId};
 use crate::node::meters::{GroupMeter, Leader};
 use crate::node::store::GroupStore;
 use crate::node::tasks::Tasks;
@@ -36,10 +38,8 @@ use crate::protocol::consensus::{
     WriteId,
 };
 use crate::protocol::group::{Former, GroupMachine};
-use crate::protocol::{Machine, mutant};
-use crate::time::{Duration, Instant};
+use crate::watch;
 use crate::witness::witness;
-use crate::{watch, wire};
 
 /// Events taken before the machine's outputs are: what they have in common, an append to each
 /// member and a write, is then made once.

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use smalti_base::time::{Duration, Instant};
+
 use super::slot::Slot;
-use crate::time::{Duration, Instant};
 
 /// A key that nobody has held for so long is removed.
 const KEPT_FREE: Duration = Duration::from_secs(7 * 24 * 3_600);

@@ -5,17 +5,18 @@ use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
+use smalti_base::id::StoreId;
+use smalti_base::time::Duration;
+
 use super::expiry::Expiry;
 use super::lease::{Keeper, Lease};
 use super::slot::Slot;
-use crate::id::StoreId;
 use crate::node::Network;
 use crate::node::clock::Clock;
 use crate::node::collections::{CollectionConfig, MapWriter, OpenError, WriteError};
 use crate::node::groups::CommandError;
 use crate::node::tasks::Tasks;
 use crate::protocol::collections::{Key, Map, MapChange, Value};
-use crate::time::Duration;
 
 /// The shortest time to live.
 const TIME_TO_LIVE_MIN: Duration = Duration::from_millis(100);

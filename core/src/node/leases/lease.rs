@@ -2,13 +2,13 @@
 
 use std::fmt;
 
+use smalti_base::time::{Duration, Instant};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::slot::Slot;
 use crate::node::clock::Clock;
 use crate::node::collections::MapWriter;
 use crate::protocol::collections::{Key, Value};
-use crate::time::{Duration, Instant};
 use crate::watch;
 
 /// A key that this node holds. Dropped, it is released in the background.

@@ -9,7 +9,9 @@
 //!
 //! ```
 //! use smalti_core::leases::{LeaseError, Leases};
-//! use smalti_core::{Network, StoreId, unique_id};
+//! use smalti_core::Network;
+//! use smalti_base::id::StoreId;
+//! use smalti_base::unique_id;
 //!
 //! const LOCKS: StoreId = unique_id!("shop.locks");
 //!

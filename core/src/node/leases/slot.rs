@@ -1,8 +1,7 @@
 //! The map's entry for a key.
 
 use serde::{Deserialize, Serialize};
-
-use crate::time::{Duration, WallTime};
+use smalti_base::time::{Duration, WallTime};
 
 /// A key's entry. Each change makes another one, so that an exchange of it tells whether anything has happened meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

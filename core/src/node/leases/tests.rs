@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use smalti_base::id::StoreId;
+use smalti_base::time::{Duration, Instant, WallTime};
+
 use super::expiry::Expiry;
 use super::slot::Slot;
 use super::{LeaseConfig, Leases};
-use crate::StoreId;
 use crate::node::alone::Alone;
-use crate::time::{Duration, Instant, WallTime};
 
 const TIME_TO_LIVE: Duration = Duration::from_secs(8);
 

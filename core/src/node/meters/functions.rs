@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use smalti_base::id::FunctionId;
+use smalti_base::time::Duration;
+
 use super::{Durations, Histogram};
-use crate::id::FunctionId;
-use crate::time::Duration;
 
 /// Functions of a node that are counted. What it serves or calls beyond that is not.
 const FUNCTIONS_MAX: usize = 1_024;

@@ -1,7 +1,8 @@
 //! Latency histograms of a group.
 
+use smalti_base::time::Instant;
+
 use super::Histogram;
-use crate::time::Instant;
 
 /// What a node measures in a group.
 #[derive(Debug, Default)]

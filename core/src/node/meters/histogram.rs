@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::time::Duration;
+use smalti_base::time::Duration;
 
 /// The upper ends of the buckets, in microseconds. What is longer than the last is in a bucket of its own.
 const ENDS: [u64; 16] = [

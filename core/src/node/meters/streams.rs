@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use smalti_base::id::StreamId;
+use smalti_base::time::Duration;
+
 use super::{Durations, Histogram};
-use crate::id::StreamId;
-use crate::time::Duration;
 
 /// Streams of a node that are counted. What it produces or consumes beyond that is not.
 const STREAMS_MAX: usize = 1_024;

@@ -6,6 +6,9 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use smalti_base::id::{NetworkId, PeerId};
+use smalti_base::time::Duration;
+
 use super::connections::Connections;
 use super::discovery::Discovery;
 use super::functions::Functions;
@@ -14,8 +17,6 @@ use super::groups::Groups;
 pub use super::meters::{Direction, Durations, FunctionMetrics, Kept, Served, StreamMetrics};
 use super::store::Store;
 use super::streams::Streams;
-use crate::id::{NetworkId, PeerId};
-use crate::time::Duration;
 
 /// A node's metrics, to be [read](Self::read) at any moment. A clone is the same node's; none keeps the node alive.
 #[derive(Clone)]

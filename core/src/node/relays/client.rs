@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
 use tokio::sync::mpsc;
 
 use super::{Message, RELAYS_KEPT, RelayMode, Relaying, Told};
-use crate::id::PeerId;
 use crate::node::connections::{Connections, Detour};
 use crate::node::discovery::Discovery;
 use crate::node::tasks::Tasks;
 use crate::protocol::discovery::{Catalog, LocalChange, Selection};
 use crate::protocol::ways::{Reachable, Way, is_made_up};
 use crate::runtime::Endpoint;
-use crate::time::Duration;
 
 /// How long a relay has to answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);

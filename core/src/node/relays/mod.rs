@@ -16,13 +16,13 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_base::wire::Alpn;
 
 pub(super) use self::client::Relays;
 pub(super) use self::server::serve;
 use super::link::Protocol;
-use crate::id::PeerId;
 use crate::protocol::ways::{RELAY_ALPN, Route};
-use crate::wire::Alpn;
 
 /// A node keeps links with so many relays.
 const RELAYS_KEPT: usize = 2;

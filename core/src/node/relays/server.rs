@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha20Rng;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
 use tokio::sync::mpsc;
 
 use super::{Message, Relaying, Told};
-use crate::id::PeerId;
 use crate::node::connections::Listener;
 use crate::node::link::Link;
 use crate::node::tasks::Tasks;
 use crate::protocol::ways::{Route, is_made_up};
 use crate::runtime::{Connection, Endpoint};
-use crate::time::Duration;
 
 /// Nodes that can be reached through this one. More look for another relay.
 const CLIENTS_MAX: usize = 1_024;

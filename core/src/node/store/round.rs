@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use smalti_base::id::GroupId;
 use tokio::sync::oneshot;
 
 use super::write_queue::WriteQueue;
-use crate::id::GroupId;
 use crate::protocol::consensus::{Recovered, Storage, StorageError, Write, WriteId};
 use crate::runtime::BlockingWork;
 

@@ -7,14 +7,15 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
+use smalti_base::id::{Incarnation, NetworkId, SecretKey};
+use smalti_base::time::{Instant, WallTime};
+
 use super::*;
-use crate::id::{Incarnation, NetworkId, SecretKey};
 use crate::protocol::consensus::{HardState, Runs, Term};
 use crate::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,
     Spawner, Stores, Transport,
 };
-use crate::time::{Instant, WallTime};
 
 /// A runtime without a world: its tasks go on when they are asked to, and its disk never makes wait.
 #[derive(Default)]

@@ -7,16 +7,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use smalti_base::id::GroupId;
+use smalti_base::time::Instant;
 use tokio::sync::oneshot;
 
 use super::Done;
 use super::round::{Job, Reply, close, round};
-use crate::id::GroupId;
 use crate::node::meters::{Durations, Histogram};
 use crate::node::tasks::{Running, Tasks};
 use crate::protocol::consensus::{Recovered, Storage, StorageError};
 use crate::runtime::Runtime;
-use crate::time::Instant;
 
 /// Requests that one sync serves, at most, so that a long queue cannot keep those who wait from being told.
 const ROUND_MAX: usize = 1_024;

@@ -1,11 +1,11 @@
 //! What a producer says to a consumer before messages flow.
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::wire::encode_frame;
 
 use crate::node::framed::write_all;
 use crate::protocol::streams::{REPLY_LEN_MAX, Reply};
 use crate::runtime::{SendStream, StreamError};
-use crate::wire::encode_frame;
 
 /// The way to a consumer: first replies, then segments.
 pub(super) struct Answer {
@@ -38,9 +38,10 @@ mod tests {
     use std::sync::{Arc, Mutex};
     use std::task::{Context, Poll, Waker};
 
+    use smalti_base::wire::{CloseCode, FrameBuffer, decode};
+
     use super::*;
     use crate::protocol::streams::{Place, ProducerInstance};
-    use crate::wire::{CloseCode, FrameBuffer, decode};
 
     /// Takes so many bytes.
     #[derive(Clone, Default)]

@@ -7,8 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use smalti_base::id::Tag;
+
 use super::roster::{Key, Roster};
-use crate::id::Tag;
 use crate::node::watched::{Edge, Watched};
 use crate::protocol::discovery::{OneOrMany, PeerEntry};
 
@@ -319,9 +320,10 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::Waker;
 
+    use smalti_base::id::{NetworkId, PeerId};
+    use smalti_base::wire::PeerAddr;
+
     use super::*;
-    use crate::id::{NetworkId, PeerId};
-    use crate::wire::PeerAddr;
 
     fn entry(n: u8, tags: &[&str]) -> Arc<PeerEntry> {
         let address = PeerAddr::new(PeerId::from_bytes([n; 32]), Vec::new());

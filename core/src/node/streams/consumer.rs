@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures_core::Stream;
+use smalti_base::id::{Digest, PeerId, StreamId, Tag};
+use smalti_base::time::WallTime;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +21,6 @@ use super::inbox::{Delivery, Inbox};
 use super::preference::Preference;
 use super::roster::{Roster, Stats};
 use crate::datum::{Datum, decode_by};
-use crate::id::{Digest, PeerId, StreamId, Tag};
 use crate::node::events::Events;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{TicketValidator, Validators};
@@ -29,7 +30,6 @@ use crate::protocol::streams::consumer::{Config, Event};
 use crate::protocol::streams::history::{Position, Start};
 use crate::protocol::streams::{Backoff, Criteria};
 use crate::runtime::Runtime;
-use crate::time::WallTime;
 
 /// Messages that one call gives, at most: producers that are fast could keep it from ever returning.
 const TOGETHER_MAX: usize = 16_384;

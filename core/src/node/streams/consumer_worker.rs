@@ -5,6 +5,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use smalti_base::id::PeerId;
+use smalti_base::schema::{Difference, Fit, Schema};
+use smalti_base::time::Instant;
+use smalti_base::wire::CloseCode;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -13,7 +17,6 @@ use super::inbox::Inbox;
 use super::preference::{self, Preference};
 use super::reader::{Reader, Subscription};
 use super::roster::{Counters, Line, Roster, SubscriptionState, entry};
-use crate::id::PeerId;
 use crate::node::connections::Connections;
 use crate::node::discovery::{CatalogWatch, Discovery};
 use crate::node::driver::{Host, drive};
@@ -27,9 +30,6 @@ use crate::protocol::streams::consumer::{
 };
 use crate::protocol::streams::{Beginning, Place, Refusal, Subscribe};
 use crate::runtime::Clock;
-use crate::schema::{Difference, Fit, Schema};
-use crate::time::Instant;
-use crate::wire::CloseCode;
 
 /// What waits for the worker. Readers wait while it is full.
 const EVENTS_MAX: usize = 256;

@@ -3,13 +3,14 @@
 use std::fmt;
 use std::sync::Arc;
 
+use smalti_base::id::{Digest, PeerId, StreamId};
+use smalti_base::schema::Difference;
+
 use super::fanout::PushError;
 use super::producer::Producer;
 use crate::datum::EncodeError;
-use crate::id::{Digest, PeerId, StreamId};
 use crate::protocol::streams::CriteriaError;
 use crate::protocol::streams::segment::DATUM_LEN_MAX;
-use crate::schema::Difference;
 
 /// A producer cannot be made.
 #[derive(thiserror::Error)]

@@ -11,16 +11,16 @@ use std::sync::{Arc, Mutex};
 use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smalti_base::id::Digest;
+use smalti_base::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::fanout::Behind;
 use super::producer::Core;
 use crate::datum::Datum;
-use crate::id::Digest;
 use crate::protocol::streams::producer::SubscriptionId;
 use crate::protocol::streams::segment::segments;
 use crate::runtime::run_blocking;
-use crate::time::{Duration, Instant};
 
 /// The longest state, encoded, in bytes.
 pub(super) const STATE_LEN_MAX: usize = 64 << 20;

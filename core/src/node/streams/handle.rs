@@ -8,6 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Digest, PeerId, StreamId};
+use smalti_base::schema::{Difference, Schema};
+use smalti_base::time::Duration;
+use smalti_base::wire::{Alpn, CloseCode, decode};
 use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +29,6 @@ use super::roster::Roster;
 use super::view::ViewBuilder;
 use super::{consumer_worker, undelivered};
 use crate::datum::Datum;
-use crate::id::{Digest, PeerId, StreamId};
 use crate::node::connections::{Connections, LinkError, Listener};
 use crate::node::discovery::{Discovery, Error as DiscoveryError};
 use crate::node::events::BACKLOG;
@@ -42,9 +45,6 @@ use crate::protocol::streams::{
     producer as producer_machine,
 };
 use crate::runtime::Disk;
-use crate::schema::{Difference, Schema};
-use crate::time::Duration;
-use crate::wire::{Alpn, CloseCode, decode};
 
 /// Streams that peers have opened and not been answered on. Beyond it they wait.
 const UNANSWERED_MAX: usize = 1_024;

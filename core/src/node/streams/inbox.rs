@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use smalti_base::id::PeerId;
+
 use super::capacity::Capacity;
 use super::reader::Subscription;
-use crate::id::PeerId;
 use crate::protocol::streams::Place;
 use crate::protocol::streams::consumer::{AttemptId, Span};
 use crate::protocol::streams::segment::Segment;
@@ -206,13 +207,13 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
+    use smalti_base::time::WallTime;
+    use smalti_base::wire::FRAME_HEADER_LEN;
 
     use super::*;
     use crate::node::streams::wakes::counted;
     use crate::protocol::streams::ProducerInstance;
     use crate::protocol::streams::segment::{DatumTooLarge, SegmentWriter};
-    use crate::time::WallTime;
-    use crate::wire::FRAME_HEADER_LEN;
 
     const ATTEMPT: AttemptId = AttemptId(0);
 

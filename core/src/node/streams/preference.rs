@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::id::Tag;
+use smalti_base::id::Tag;
+use smalti_base::time::Duration;
+
 use crate::protocol::discovery::PeerEntry;
 use crate::protocol::streams::consumer::{Cost, Part};
-use crate::time::Duration;
 
 /// One thing that speaks for a producer, or against it.
 pub(super) enum Preference {

@@ -10,6 +10,8 @@ use std::{fmt, vec};
 
 use bytes::Bytes;
 use futures_sink::Sink;
+use smalti_base::id::{PeerId, StreamId};
+use smalti_base::schema::Schema;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +26,6 @@ use super::replay::Selects;
 use super::roster::{Roster, Stats};
 use super::undelivered::{self, UndeliveredSink};
 use crate::datum::{Datum, decode_by};
-use crate::id::{PeerId, StreamId};
 use crate::node::events::Events;
 use crate::node::meters::Kept;
 use crate::node::tickets::{TicketValidator, Validators};
@@ -36,7 +37,6 @@ use crate::protocol::streams::history::History;
 use crate::protocol::streams::producer::{Config, Event};
 use crate::protocol::streams::segment::SEGMENT_LEN;
 use crate::runtime::{Clock, Runtime};
-use crate::schema::Schema;
 
 /// How often in a row a `Sink` is ready before it lets the executor's other tasks run: where nobody
 /// consumes, or everybody at once, it would never wait by itself.
@@ -499,7 +499,7 @@ impl<D: Datum> ProducerBuilder<D> {
     }
 
     /// Whether a consumer is disconnected that takes nothing from a full queue for a second (default), with
-    /// [`STREAM_TOO_SLOW`](crate::wire::CloseCode::STREAM_TOO_SLOW), or may hold up the producer for as long as it
+    /// [`STREAM_TOO_SLOW`](smalti_base::wire::CloseCode::STREAM_TOO_SLOW), or may hold up the producer for as long as it
     /// likes. Where there is a [history](Self::with_history) it is not disconnected, but sent later on what it misses.
     pub const fn disconnect_lagging(mut self, disconnect: bool) -> Self {
         self.settings.config.disconnect_lagging = disconnect;

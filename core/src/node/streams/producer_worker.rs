@@ -6,6 +6,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::id::{PeerId, UniqueId};
+use smalti_base::schema::Difference;
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::{CloseCode, decode};
 use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +19,6 @@ use super::handle::Streams;
 use super::producer::Core;
 use super::roster::{Counters, Key, Line, Roster, SubscriptionState, entry};
 use super::writer::{End, Grant, Verdict, serve, wait};
-use crate::id::{PeerId, UniqueId};
 use crate::node::connections::Lease;
 use crate::node::discovery::{CatalogWatch, Discovery};
 use crate::node::driver::{Host, drive};
@@ -29,9 +32,6 @@ use crate::protocol::streams::{
     Beginning, Criteria, Place, Refusal, Reply, Subscribe, Verdict as Judged,
 };
 use crate::runtime::Clock;
-use crate::schema::Difference;
-use crate::time::{Duration, WallTime};
-use crate::wire::{CloseCode, decode};
 
 /// What waits for the worker. Beyond it, who asks for a subscription waits.
 const EVENTS_MAX: usize = 256;

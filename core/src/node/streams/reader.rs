@@ -6,6 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::{Buf, Bytes, BytesMut};
+use smalti_base::id::PeerId;
+use smalti_base::schema::{Difference, Fit, Schema};
+use smalti_base::time::Duration;
+use smalti_base::wire::{Chunks, CloseCode, decode, encode_frame};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +18,6 @@ use super::folding::STATE_LEN_MAX;
 use super::inbox::{Delivery, Inbox};
 use super::roster::Counters;
 use crate::datum::DecodeError;
-use crate::id::PeerId;
 use crate::node::connections::{Connections, Lease, LinkError};
 use crate::node::framed::{FrameReadError, FrameReader, write_all};
 use crate::node::tasks::Tasks;
@@ -27,9 +30,6 @@ use crate::protocol::streams::{
     Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, Verdict,
 };
 use crate::runtime::{ConnectionError, RecvStream, SendStream, StreamError};
-use crate::schema::{Difference, Fit, Schema};
-use crate::time::Duration;
-use crate::wire::{Chunks, CloseCode, decode, encode_frame};
 
 /// How long a producer is given to answer, once it is connected.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,11 +1,11 @@
 //! What a producer has kept, as one consumer is sent it: chosen by its criteria, and with a marker where it ends.
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::schema::Schema;
 
 use super::archive::{Archive, Found, Life, Reader, Written};
 use crate::protocol::streams::segment::{DatumTooLarge, SegmentWriter, marker, segments};
 use crate::protocol::streams::{Criteria, Marker, Place, ProducerInstance};
-use crate::schema::Schema;
 
 /// Says whether criteria choose a message, of which it is given the encoding, and its schema where that is not the producer's.
 pub(super) type Selects = fn(&Criteria, Bytes, Option<&Schema>) -> bool;

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use im::OrdMap;
 use im::ordmap::DiffItem;
+use smalti_base::id::PeerId;
+use smalti_base::schema::Difference;
+use smalti_base::time::{Duration, Instant};
 
-use crate::id::PeerId;
 use crate::node::meters::StreamMeter;
 use crate::protocol::discovery::{Catalog, PeerEntry};
-use crate::schema::Difference;
-use crate::time::{Duration, Instant};
 
 /// Names a line of the roster: a peer may have several subscriptions to one producer.
 pub(super) type Key = (PeerId, u64);

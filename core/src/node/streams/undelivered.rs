@@ -8,11 +8,11 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_sink::Sink;
 use futures_util::SinkExt;
+use smalti_base::time::Duration;
 
 use super::producer::Core;
 use crate::datum::Datum;
 use crate::node::tasks::Tasks;
-use crate::time::Duration;
 
 /// How long the sink may take with each message once the producer ends, and with its own end.
 const SINK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use smalti_base::id::{PeerId, StreamId};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +18,6 @@ use super::inbox::Delivery;
 use super::reader::Subscription;
 use super::roster::Roster;
 use crate::datum::{Datum, decode_by};
-use crate::id::{PeerId, StreamId};
 use crate::node::events::Events;
 use crate::node::tickets::TicketValidator;
 use crate::node::watched::Watched;

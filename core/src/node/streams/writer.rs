@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use bytes::Bytes;
+use smalti_base::time::Duration;
+use smalti_base::wire::CloseCode;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -24,8 +26,6 @@ use crate::protocol::streams::producer::SubscriptionId;
 use crate::protocol::streams::segment::marker;
 use crate::protocol::streams::{Criteria, Marker, Place, ProducerInstance, Refusal, Reply};
 use crate::runtime::{Clock, Connection, SendStream, StreamError};
-use crate::time::Duration;
-use crate::wire::CloseCode;
 
 /// How long a consumer may take for what the transport has when a producer ends: 1 MiB, at ten kilobytes a second.
 const REST_TIMEOUT: Duration = Duration::from_secs(120);

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use im::OrdMap;
 use im::ordmap::DiffItem;
+use smalti_base::id::PeerId;
 use tokio::sync::mpsc;
 
 use super::validator::TicketValidator;
 use super::worker::Event;
-use crate::id::PeerId;
 use crate::protocol::tickets::GateId;
 use crate::watch;
 

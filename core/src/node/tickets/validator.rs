@@ -3,9 +3,10 @@
 use std::borrow::Cow;
 use std::ops::Deref;
 
+use smalti_base::time::WallTime;
+
 use crate::protocol::discovery::PeerEntry;
 use crate::protocol::tickets::{Expiration, TicketClass};
-use crate::time::WallTime;
 use crate::watch;
 
 /// Says whether a ticket lets its holder in.
@@ -14,10 +15,10 @@ use crate::watch;
 ///
 /// ```
 /// use smalti_core::tickets::{Expiration, Holder, InvalidTicket, TicketClass, TicketValidator};
-/// use smalti_core::unique_id;
+/// use smalti_base::unique_id;
 ///
 /// /// Lets in the nodes on a list, whatever their ticket says.
-/// struct Listed(Vec<smalti_core::PeerId>);
+/// struct Listed(Vec<smalti_base::id::PeerId>);
 ///
 /// impl TicketValidator for Listed {
 ///     fn class(&self) -> TicketClass {

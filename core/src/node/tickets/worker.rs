@@ -8,12 +8,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::gate::{Decisions, Gates, Validators};
 use super::validator::{Holder, InvalidTicket, TicketValidator};
-use crate::id::PeerId;
 use crate::node::connections::Connections;
 use crate::node::discovery::{Discovery, wallet};
 use crate::node::driver::{Host, drive};
@@ -22,7 +23,6 @@ use crate::protocol::discovery::{Catalog, Event as Notice};
 use crate::protocol::tickets::{
     Decision, Expiration, GateId, Input, Machine, Mark, Marks, Output, Shown, TicketClass,
 };
-use crate::time::{Duration, Instant};
 use crate::watch;
 
 /// How long a peer is given to show its tickets, the dial included.

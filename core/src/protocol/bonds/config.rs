@@ -1,7 +1,7 @@
 //! How bonds are kept.
 
-use crate::protocol::backoff::Backoff;
-use crate::time::Duration;
+use smalti_base::backoff::Backoff;
+use smalti_base::time::Duration;
 
 /// How a node keeps its bonds. Nodes need not agree on it, as long as nobody takes the others' usual silence
 /// between two heartbeats for their end.
@@ -28,7 +28,7 @@ pub struct Config {
     pub offer_again: Backoff,
     /// The rule that this node breaks.
     #[cfg(smalti_mutants)]
-    pub mutant: Option<crate::protocol::Mutant>,
+    pub mutant: Option<smalti_base::Mutant>,
 }
 
 impl Default for Config {

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{CloseCode, Side};
 
 use super::messages::Frame;
-use crate::id::{GroupId, Incarnation, PeerId};
 use crate::protocol::keys::{GroupKey, WriteAccess};
-use crate::time::{Duration, Instant};
-use crate::wire::{CloseCode, Side};
 
 /// Names a link of this node. Chosen by the driver, never twice the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

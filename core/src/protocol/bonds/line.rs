@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 
+use smalti_base::id::GroupId;
+use smalti_base::rtt::Estimate;
+use smalti_base::time::{Duration, Instant};
+
 use super::config::Config;
 use super::io::{LinkId, Loss, Output};
 use super::link::Closing;
 use super::outbox::{Outbox, Said};
 use super::peer::Shared;
 use super::silence::Silence;
-use crate::id::GroupId;
-use crate::protocol::rtt::Estimate;
-use crate::time::{Duration, Instant};
 
 /// Frames that the transport may hold and has not taken yet: one that it writes, and one to go on with.
 pub(super) const FRAMES_UNDER_WAY_MAX: usize = 2;

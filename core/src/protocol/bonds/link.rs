@@ -3,6 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use smalti_base::crossing::Candidate;
+use smalti_base::id::{GroupId, PeerId, Signature};
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{CloseCode, Side};
 
 use super::io::{BondState, Event, LinkId, Loss, Output, Refusal};
 use super::line::Line;
@@ -10,11 +15,6 @@ use super::messages::Item;
 use super::outbox::Said;
 use super::peer::{Interest, Shared};
 use super::proof::{Ends, Proof};
-use crate::id::{GroupId, PeerId, Signature};
-use crate::protocol::crossing::Candidate;
-use crate::protocol::mutant;
-use crate::time::{Duration, Instant};
-use crate::wire::{CloseCode, Side};
 
 /// Offers that lead to nothing, within the time after which a silent peer is given up. A peer that makes more breaks
 /// the protocol.

@@ -6,6 +6,11 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::crossing::{Candidate, Verdict};
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Instant;
+use smalti_base::wire::{CloseCode, Side};
+use smalti_base::{Machine, crossing};
 
 use super::config::Config;
 use super::io::{BondInfo, BondState, Input, LinkId, Loss, Output, Stats};
@@ -14,12 +19,7 @@ use super::messages::{Item, PAYLOAD_LEN_MAX, decode};
 use super::peer::{Dial, Keys, Membership, Peer, Shared};
 use super::proof::{ProofKey, WriteGuard};
 use super::together::Together;
-use crate::id::{GroupId, PeerId};
-use crate::protocol::Machine;
-use crate::protocol::crossing::{self, Candidate, Verdict};
 use crate::protocol::keys::{GroupKey, WriteAccess};
-use crate::time::Instant;
-use crate::wire::{CloseCode, Side};
 
 /// Links of peers with which this node shares no group, as far as it knows. Beyond it new ones are closed at once.
 pub(super) const GUESTS_MAX: usize = 256;

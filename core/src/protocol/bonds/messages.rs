@@ -5,10 +5,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{GroupId, Signature};
+use smalti_base::wire::{Alpn, CloseCode, FRAME_HEADER_LEN, encode_into};
 
 use super::proof::Proof;
-use crate::id::{GroupId, Signature};
-use crate::wire::{Alpn, CloseCode, FRAME_HEADER_LEN, encode_into};
 
 /// The protocol of links between members of groups.
 pub const GROUPS_ALPN: Alpn = Alpn::new("/smalti/groups/1");
@@ -302,9 +302,9 @@ impl FrameBuilder {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use smalti_base::id::SecretKey;
 
     use super::*;
-    use crate::id::SecretKey;
 
     fn items() -> impl Strategy<Value = Item> {
         let group = any::<[u8; 32]>().prop_map(GroupId::from_bytes);

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use smalti_base::id::{GroupId, Signature};
+use smalti_base::wire::CloseCode;
 
 use super::messages::{Frame, FrameBuilder, Item};
 use super::proof::Proof;
-use crate::id::{GroupId, Signature};
-use crate::wire::CloseCode;
 
 /// The most that the messages of one link may weigh together.
 pub(super) const WEIGHT_MAX: usize = 32 << 20;

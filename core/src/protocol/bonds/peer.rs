@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::config::Config;
 use super::io::{Event, LinkId, Loss, Output, Stats};
 use super::link::{Closing, Link};
 use super::proof::{ProofKey, WriteGuard};
-use crate::id::{GroupId, PeerId};
-use crate::time::{Duration, Instant};
 
 /// What all peers of the machine share.
 pub(super) struct Shared {

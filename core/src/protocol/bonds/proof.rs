@@ -2,11 +2,11 @@
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
+use smalti_base::id::{GroupId, PeerId, SecretKey, Signature};
+use smalti_base::wire::Side;
 use zeroize::Zeroizing;
 
-use crate::id::{GroupId, PeerId, SecretKey, Signature};
 use crate::protocol::keys::{GroupKey, WriteAccess, WriteVerifier};
-use crate::wire::Side;
 
 /// A proof, as it is sent.
 pub type Proof = [u8; 32];

@@ -4,8 +4,9 @@
 //! regularly, and are waited for longer. Chen, Toueg and Aguilera (2002), *On the Quality of Service of Failure Detectors*, show what such a
 //! margin trades: the time to detect a crash for false alarms.
 
+use smalti_base::time::{Duration, Instant};
+
 use super::config::Config;
-use crate::time::{Duration, Instant};
 
 /// For how long the longest silence is remembered at least.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);

@@ -3,8 +3,9 @@
 //! To wake an idle node costs far more than a ping does. So a node pings on all its links at one time, and its peers, which answer a ping
 //! with theirs, fall into step with it: Mirollo and Strogatz (1990), *Synchronization of Pulse-Coupled Biological Oscillators*.
 
+use smalti_base::time::{Duration, Instant};
+
 use super::config::Config;
-use crate::time::{Duration, Instant};
 
 /// A ping may always come so many times less than an interval early.
 const NEAR: u32 = 8;

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use smalti_base::id::Digest;
+
 use super::codec::{Encode, Encoder, Purpose};
 use super::collection::Reply;
 use super::command::{Command, RESULTS_LEN_MAX, Unjudged};
 use super::fingerprint::Fingerprint;
 use super::value::{AnyValue, Expected};
-use crate::id::Digest;
 
 /// What a value counts for beside its length, of which the writer is asked whether it expects it.
 const UNJUDGED_OVERHEAD: usize = 64;

@@ -1,6 +1,6 @@
 //! Operations, items and replies on elements of unknown types, to bytes and back.
 //!
-//! The bytes are those that the [codec](crate::wire) gives for the same with elements of known
+//! The bytes are those that the [codec](smalti_base::wire) gives for the same with elements of known
 //! types.
 
 use std::collections::BTreeSet;
@@ -10,14 +10,15 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::schema::{Copier, CopyError, ReadError, Schema};
+use smalti_base::wire;
+use smalti_base::wire::{DecodeError, EncodeError, Values};
 
 use super::collection::Other;
 use super::fingerprint::Fingerprint;
 use super::order::Order;
 use super::schemas::{Schemas, Written};
 use crate::protocol::consensus::RULES_RELEASE;
-use crate::schema::{Copier, CopyError, ReadError, Schema};
-use crate::wire::{self, DecodeError, EncodeError, Values};
 
 /// So much room is made at once for what a sequence says it has.
 const RESERVED: usize = 4_096;

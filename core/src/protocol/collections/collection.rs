@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smalti_base::schema::ReadError;
 
 use super::contents::{AnyChange, Contents};
 use super::fingerprint::Fingerprint;
 use super::schemas::Schemas;
 use super::types::Types;
-use crate::schema::ReadError;
 
 /// What a collection may hold: any plain data.
 ///

@@ -6,14 +6,14 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::Digest;
+use smalti_base::wire::{DecodeError, Values};
 
 use super::codec::Encode;
 use super::collection::{Collection, OutOfBounds, Reply};
 use super::fingerprint::Fingerprint;
 use super::operations::Operations;
-use crate::id::Digest;
 use crate::protocol::consensus::COMMAND_LEN_MAX;
-use crate::wire::{DecodeError, Values};
 
 /// What several operations give together has so many bytes at most, when encoded. Without a limit a short command could ask for a long
 /// value so often that no member has room for the answer.

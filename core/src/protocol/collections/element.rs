@@ -10,12 +10,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::schema::{ReadError, Schema};
+use smalti_base::wire::{DecodeError, EncodeError, Values};
+use smalti_base::{schema, wire};
 
 use super::codec::{Decode, Decoder, Encode, Encoder, Purpose, Unreadable, Unwritable};
 use super::collection::{Key, Value};
 use super::order::is_ordered;
-use crate::schema::{self, ReadError, Schema};
-use crate::wire::{self, DecodeError, EncodeError, Values};
 
 /// What can be done with a [`Value`] of any type.
 pub trait Element: Any + Send + Sync {

@@ -3,11 +3,10 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::Digest;
+use smalti_base::schema::Schema;
 
-use crate::id::Digest;
-use crate::schema::Schema;
-
-/// The first eight bytes of a [schema](crate::schema)'s digest: equal where two builds write the same data under the same names.
+/// The first eight bytes of a [schema](smalti_base::schema)'s digest: equal where two builds write the same data under the same names.
 ///
 /// They guard against mistakes, not against members with bad intentions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

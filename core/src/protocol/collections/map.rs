@@ -5,13 +5,14 @@ use std::fmt;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
+use smalti_base::schema::Schema;
+
 use super::collection::{Collection, Key, Value};
 use super::contents::{self, AnyChange, Contents, Entries, Probe, beside, is_ordered};
 use super::element::{AnyKey, TypeOf, mixed};
 use super::typed::Typed;
 use super::types::Types;
 use super::value::AnyValue;
-use crate::schema::Schema;
 
 /// A replicated map: one value for each key, in the order of the keys.
 ///

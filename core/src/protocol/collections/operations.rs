@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::schema::Schema;
 
 use super::codec::{Encode, Encoder, Purpose, Unwritable};
 use super::command::{Beside, Command, Judged, Unjudged};
 use super::schemas::{Schemas, Written};
 use super::types::{SchemaConflict, Types};
-use crate::schema::Schema;
 
 /// What is in a [`Batch`](super::Batch).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -10,10 +10,11 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use smalti_base::schema::ReadError;
+
 use super::codec::Unreadable;
 use super::contents::Contents;
 use super::element::AnyKey;
-use crate::schema::ReadError;
 
 /// What keys are compared with, by the place of their type among those of a collection.
 pub(super) struct Order<'a> {

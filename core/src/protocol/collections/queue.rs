@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::schema::Schema;
 
 use super::collection::{Collection, Key, Value};
 use super::contents::{self, AnyChange, Contents, Entries, Probe, beside};
@@ -12,7 +13,6 @@ use super::element::{AnyKey, TypeOf, mixed};
 use super::typed::Typed;
 use super::types::Types;
 use super::value::AnyValue;
-use crate::schema::Schema;
 
 /// A replicated priority queue with two ends: keys, each with a priority and a value, in the order of the priorities, and
 /// of the keys where priorities are equal.

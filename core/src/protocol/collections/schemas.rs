@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::schema::Schema;
+use smalti_base::wire::DecodeError;
 
 use super::command::{Introduction, Outcome};
 use super::fingerprint::Fingerprint;
 use super::snapshot::malformed;
 use super::types::Types;
 use crate::protocol::consensus::RestoreError;
-use crate::schema::Schema;
-use crate::wire::DecodeError;
 
 /// So many schemas of values there are at most: as many as there are numbers.
 const VALUES_MAX: usize = 256;
@@ -271,7 +271,7 @@ mod tests {
 
     /// The schema of `[u8; len]`, described.
     fn described(len: u8) -> Bytes {
-        let bytes = crate::wire::encode(&(6_u8, u32::from(len), 1_u8, 6_u8, 0_u8)).unwrap();
+        let bytes = smalti_base::wire::encode(&(6_u8, u32::from(len), 1_u8, 6_u8, 0_u8)).unwrap();
         let schema = Schema::from_bytes(&bytes).unwrap();
         if len == 3 {
             assert_eq!(&schema, Schema::of::<[u8; 3]>());

@@ -4,12 +4,13 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
+use smalti_base::schema::Schema;
+
 use super::collection::{Collection, Key};
 use super::contents::{self, AnyChange, Contents, Entries, Probe, beside};
 use super::element::{AnyKey, TypeOf, mixed};
 use super::typed::Typed;
 use super::types::Types;
-use crate::schema::Schema;
 
 /// A replicated set: items, each once, in their order.
 ///

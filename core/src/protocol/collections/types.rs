@@ -3,13 +3,13 @@
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::schema::{Difference, Fit, ReadError, Schema, TypeInfo};
+use smalti_base::{schema, wire};
 
 use super::collection::Value;
 use super::command::Introduction;
 use super::fingerprint::Fingerprint;
 use super::schemas::Schemas;
-use crate::schema::{self, Difference, Fit, ReadError, Schema, TypeInfo};
-use crate::wire;
 
 /// The element types of a collection, as this build has them.
 #[derive(Clone)]

@@ -7,13 +7,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::wire::EncodeError;
 
 use super::codec::{Decode, Decoder, Encode, Encoder, Purpose, Unreadable, Unwritable, unknown};
 use super::collection::{Other, Value};
 use super::element::{Element, Held, TypeOf};
 use super::fingerprint::Fingerprint;
 use super::schemas::Written;
-use crate::wire::EncodeError;
 
 /// A [`Value`] of any type. A clone is the same value.
 #[derive(Clone)]

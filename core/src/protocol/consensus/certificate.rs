@@ -7,13 +7,13 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, GroupId};
+use smalti_base::wire;
 
 use super::entry::Entry;
 use super::store::Manifest;
 use super::types::{Generation, Index, Position};
-use crate::id::{Digest, GroupId};
 use crate::protocol::keys::WriteKey;
-use crate::wire;
 
 /// That a log was committed up to some entry, and what it holds. Proved by the write key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

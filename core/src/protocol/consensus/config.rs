@@ -124,7 +124,7 @@ pub struct Config {
     /// The rule that this member breaks.
     #[cfg(smalti_mutants)]
     #[serde(skip)]
-    pub mutant: Option<crate::protocol::Mutant>,
+    pub mutant: Option<smalti_base::Mutant>,
 }
 
 impl Default for Config {

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
 
 use super::types::Member;
-use crate::id::PeerId;
 
 /// The voters of a group, as one entry of its log says. In force from the moment the entry is appended, and
 /// undone with it.

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::Incarnation;
+use smalti_base::time::Duration;
 
 use super::config::StorageClass;
 use super::types::{Charter, Generation, Member, Term};
-use crate::id::Incarnation;
-use crate::time::Duration;
 
 /// Where a node stands in a group. Each replaces the one before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

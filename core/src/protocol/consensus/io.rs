@@ -1,6 +1,7 @@
 //! What happens to the machine, and what it wants done.
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
 
 use super::creation::{Statement, Verdict};
 use super::entry::{Commands, SessionId};
@@ -10,7 +11,6 @@ use super::remains::Stalled;
 use super::rules::Difference;
 use super::store::{StorageError, Write};
 use super::types::{Generation, Index, Member, Position, Sequence, Term, Version};
-use crate::id::PeerId;
 
 /// What happens to the machine.
 #[derive(Clone, Debug)]

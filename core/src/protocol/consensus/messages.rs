@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, Incarnation, PeerId};
+use smalti_base::time::Duration;
 
 use super::certificate::Kept;
 use super::config::LeadershipPreference;
@@ -13,8 +15,6 @@ use super::rules::Terms;
 use super::store::Manifest;
 use super::types::{Charter, Generation, Index, Member, Position, Run, Runs, Term};
 use super::weight::{Seal, Weight};
-use crate::id::{Digest, Incarnation, PeerId};
-use crate::time::Duration;
 
 /// A message and between whom it goes: a peer's messages may still be on their way when it, or the
 /// addressee, has begun another incarnation, and the group another generation.

@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::Digest;
+use smalti_base::wire;
 
 use super::entry::{Commands, CommandsBuilder};
-use crate::id::Digest;
-use crate::wire;
 
 /// The [label](Commands::label) of commands that are steps. No schema of an application has it but by a collision of 64 bits.
 const LABEL: u64 = u64::MAX;

@@ -3,9 +3,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::UniqueId;
 
 use super::config::{Config, CreationRule, StorageClass};
-use crate::id::UniqueId;
 
 /// What applying an entry depends on, beside the entries before it. Part of the log, so that members with other settings apply it
 /// alike: the first entry has it, and a leader with other settings appends its own.

@@ -1,10 +1,10 @@
 //! What the group replicates.
 
 use bytes::Bytes;
+use smalti_base::id::UniqueId;
 
 use super::outputs::OutputsBuilder;
 use super::types::{Index, Term};
-use crate::id::UniqueId;
 
 /// Where a command is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

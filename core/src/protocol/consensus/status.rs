@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{GroupId, PeerId};
 
 use super::config::LeadershipPreference;
 use super::configuration::Configuration;
 use super::remains::Stalled;
 use super::types::{Generation, Index, Member, Position, Term};
 use super::weight::Phase;
-use crate::id::{GroupId, PeerId};
 
 /// The names of a member, and how eagerly it leads.
 #[derive(Clone, Copy, Debug)]

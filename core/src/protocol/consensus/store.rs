@@ -6,12 +6,12 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, GroupId, Incarnation};
 
 use super::configuration::Configuration;
 use super::entry::Entry;
 use super::types::{Generation, Index, Member, Position, Runs, Term};
 use super::weight::Seals;
-use crate::id::{Digest, GroupId, Incarnation};
 
 /// The few values that every promise rests on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,10 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::wire;
 
 use super::rules::Rules;
-use crate::id::{Digest, GroupId, Incarnation, PeerId};
-use crate::wire;
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {

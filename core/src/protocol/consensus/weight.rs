@@ -1,9 +1,9 @@
 //! Weights and seals: how two generations of one group become one.
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::Digest;
 
 use super::types::{Generation, Position};
-use crate::id::Digest;
 
 /// A generation that another one continues, since it had lost too many of its voters for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

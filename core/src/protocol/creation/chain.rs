@@ -4,7 +4,7 @@
 //! that points at nobody, or into a circle: then the smallest id in the circle decides. So all nodes that the pointers connect have
 //! the same decider, also where lists of bootstrap peers differ, are empty or name their own node.
 
-use crate::id::PeerId;
+use smalti_base::id::PeerId;
 
 /// The nodes that were followed so far, from the node that looks for its decider.
 #[derive(Clone, Debug)]

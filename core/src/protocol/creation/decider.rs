@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{Machine, mutant};
+
 use super::record::Record;
-use crate::id::{GroupId, Incarnation, PeerId};
 use crate::protocol::consensus::{
     Answer, Created, Generation, Member, Standing, Statement, StorageClass, Verdict,
 };
-use crate::protocol::{Machine, mutant};
-use crate::time::{Duration, Instant};
 
 /// How long a decider that may have lost its memory listens for living members before it takes a creation. A member notices
 /// within 10 s that its connection is dead, and dials again each second.
@@ -83,7 +84,7 @@ pub struct Decider {
     outputs: VecDeque<Output>,
     /// The rule that it breaks.
     #[cfg(smalti_mutants)]
-    mutant: Option<crate::protocol::Mutant>,
+    mutant: Option<smalti_base::Mutant>,
 }
 
 /// One group.
@@ -141,7 +142,7 @@ impl Decider {
     /// The same with a deliberate bug.
     #[cfg(smalti_mutants)]
     #[must_use]
-    pub fn breaking(mut self, mutant: Option<crate::protocol::Mutant>) -> Self {
+    pub fn breaking(mut self, mutant: Option<smalti_base::Mutant>) -> Self {
         self.mutant = mutant;
         self
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
 
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     Charter, Created, Generation, Member, Report, Standing, Statement, Term,
 };

@@ -1,14 +1,14 @@
 //! How a record is kept on a disk: as a group of its own, which has a snapshot of one chunk and no log.
 
 use bytes::Bytes;
+use smalti_base::id::{Digest, GroupId, Incarnation};
+use smalti_base::wire;
 
 use super::record::Record;
-use crate::id::{Digest, GroupId, Incarnation};
 use crate::protocol::consensus::{
     Configuration, Generation, HardState, Index, Manifest, Position, Recovered, Runs, Seals,
     StagedChunk, StorageError, Term, Write, chunk_digest,
 };
-use crate::wire;
 
 impl Record {
     /// Under which name the record of `group` is stored.

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use smalti_base::Machine;
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+
 use super::{Decider, Input, Output, Record, Speaker};
-use crate::id::{Digest, GroupId, Incarnation, PeerId};
-use crate::protocol::Machine;
 use crate::protocol::consensus::{
     Answer, Charter, Generation, Member, Rules, Standing, Statement, StorageClass, Verdict,
 };
-use crate::time::{Duration, Instant};
 
 const GROUP: GroupId = GroupId::from_bytes([7; 32]);
 
@@ -171,7 +172,7 @@ fn a_decider_with_a_new_key_listens_to_who_knows_its_address_alone() {
 #[cfg(smalti_mutants)]
 #[test]
 fn deliberate_bugs_are_noticed() {
-    use crate::protocol::{Mutant, assert_noticed};
+    use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [(Mutant, fn(Case)); 1] = [(
         Mutant::AddressTakenForId,
         who_comes_by_address_is_listened_to_first,

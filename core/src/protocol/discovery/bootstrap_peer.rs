@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-
-use crate::id::{Digest, PeerId};
-use crate::wire::{HostAddr, ParsePeerAddrError, PeerAddr, parse_addresses};
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::wire::{HostAddr, ParsePeerAddrError, PeerAddr, parse_addresses};
 
 /// A peer to join through.
 ///

@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use im::OrdMap;
 use im::ordmap::DiffItem;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
 
 use super::entry::{EntryVersion, PeerEntry, Status, VerifiedEntry};
 use super::range::{Fingerprint, PARTS, Range};
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
 
 /// What a node knows of its peers at one moment. Cloning it takes constant time.
 #[derive(Clone, Debug, Default)]
@@ -189,7 +189,7 @@ impl Catalog {
     pub(super) fn holding(
         &self,
         peer: &PeerId,
-        digest: &crate::id::Digest,
+        digest: &smalti_base::id::Digest,
     ) -> Option<&VerifiedEntry> {
         let entry = &self.signed.get(peer)?.entry;
         (entry.digest() == digest).then_some(entry)

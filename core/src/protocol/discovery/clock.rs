@@ -2,11 +2,12 @@
 //!
 //! Dates decide nothing about entries. But people read them, in logs above all.
 
+use smalti_base::time::{Duration, Instant, WallTime};
+
 use super::entry::VerifiedEntry;
 use super::messages::Aged;
 use super::range::Range;
 use super::records::Records;
-use crate::time::{Duration, Instant, WallTime};
 
 /// How long after the first entry from the future all are looked at.
 const GATHER: Duration = Duration::from_secs(5);

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use smalti_base::id::Tag;
+use smalti_base::wire::PeerAddr;
+
 use super::bootstrap_peer::BootstrapPeer;
 use super::entry::TAGS_MAX;
-use crate::id::Tag;
-use crate::wire::PeerAddr;
 
 /// The most bootstrap peers that a configuration may name.
 pub const BOOTSTRAP_MAX: usize = 64;
@@ -14,7 +15,7 @@ pub const BOOTSTRAP_MAX: usize = 64;
 ///
 /// ```
 /// use smalti_core::protocol::discovery::Config;
-/// use smalti_core::time::Duration;
+/// use smalti_base::time::Duration;
 ///
 /// let config = Config::builder()
 ///     .with_tags(["matcher", "eu-west"])

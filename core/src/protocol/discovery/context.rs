@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 
 use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::PeerAddr;
 
 use super::io::Output;
 use super::messages::Message;
 use super::records::Records;
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
-use crate::wire::PeerAddr;
 
 pub(super) struct Context<'a> {
     pub(super) now: Instant,

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
-
-use crate::id::{
+use smalti_base::id::{
     Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey, Signature, StreamId, Tag,
 };
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire;
+use smalti_base::wire::{ADDRESSES_MAX, PeerAddr, bounded_list};
+
 use crate::protocol::tickets::{Marks, TicketClass};
-use crate::time::{Duration, WallTime};
-use crate::wire;
-use crate::wire::{ADDRESSES_MAX, PeerAddr, bounded_list};
 
 /// Version of the entry's format.
 pub const PROTOCOL_VERSION: u16 = 1;
@@ -515,8 +515,9 @@ pub enum EntryError {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::FunctionId;
+
     use super::*;
-    use crate::id::FunctionId;
     use crate::protocol::functions::{FUNCTIONS_MAX, Offered};
 
     fn entry(key: &SecretKey) -> PeerEntry {

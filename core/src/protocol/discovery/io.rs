@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag};
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::PeerAddr;
 
 use super::entry::{EntryError, GroupInfo, PeerEntry, StreamInfo, VerifiedEntry};
 use super::messages::{Message, SyncMessage};
-use crate::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag};
-use crate::time::{Duration, WallTime};
-use crate::wire::PeerAddr;
 
 /// The node's own identity, given to the machine at its start.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct Identity {
     pub secret_key: SecretKey,
     /// This run of it.
     pub incarnation: Incarnation,
-    /// Where it may be reached; what exceeds [`ADDRESSES_MAX`](crate::wire::ADDRESSES_MAX) is left out.
+    /// Where it may be reached; what exceeds [`ADDRESSES_MAX`](smalti_base::wire::ADDRESSES_MAX) is left out.
     pub addresses: Vec<SocketAddr>,
     /// What the wall clock reads at the start.
     pub wall: WallTime,

@@ -4,6 +4,9 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant, WallTime};
 
 use self::leaving::Leaving;
 use super::catalog::Catalog;
@@ -22,9 +25,6 @@ use super::own::{Heard, Own};
 use super::records::{Merged, Records, UNSIGNED_MAX};
 use super::rtt::Prober;
 use super::sync::{Ended, OUTGOING_MAX, Sessions, is_missed};
-use crate::id::PeerId;
-use crate::protocol::Machine;
-use crate::time::{Duration, Instant, WallTime};
 
 /// Changes of this node's entry that come faster than this are announced together.
 const ANNOUNCE_GAP: Duration = Duration::from_millis(50);

@@ -6,12 +6,12 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_base::wire::{PeerAddr, bounded_list};
 
 use super::catalog::Catalog;
 use super::entry::{ENTRY_BYTES_MAX, EntryError, EntryVersion, SignedPeerEntry, VerifiedEntry};
 use super::range::{Fingerprint, PARTS, Range};
-use crate::id::PeerId;
-use crate::wire::{PeerAddr, bounded_list};
 
 /// The most bytes that an encoded message may have. Senders aim at [`MESSAGE_BYTES_AIM`].
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;

@@ -2,14 +2,15 @@
 
 use std::net::SocketAddr;
 
+use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::wire::{ADDRESSES_MAX, PeerAddr};
+
 use super::config::Config;
 use super::entry::{
     Content, EntryError, EntryVersion, PROTOCOL_VERSION, PeerEntry, Status, VerifiedEntry,
 };
 use super::io::{Identity, LocalChange};
-use crate::id::{Incarnation, NetworkId, PeerId, SecretKey};
-use crate::time::{Duration, Instant, WallTime};
-use crate::wire::{ADDRESSES_MAX, PeerAddr};
 
 /// How long after moving above a foreign entry of its own key a node may do so again, at first.
 const RAISE_BACKOFF_MIN: Duration = Duration::from_secs(1);

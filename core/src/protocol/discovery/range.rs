@@ -4,8 +4,7 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 use serde::{Deserialize as DeriveDeserialize, Serialize, Serializer};
-
-use crate::id::{Digest, PeerId};
+use smalti_base::id::{Digest, PeerId};
 
 /// How many parts a range is split into: one for each value of the next half byte.
 pub(super) const PARTS: usize = 16;

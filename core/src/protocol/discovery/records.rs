@@ -11,14 +11,15 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use smalti_base::id::{Incarnation, NetworkId, PeerId};
+use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::wire::PeerAddr;
+
 use super::catalog::{Catalog, Record};
 use super::config::Config;
 use super::entry::{EntryVersion, PeerEntry, VerifiedEntry};
 use super::io::Refusal;
 use super::messages::{Aged, EntryId};
-use crate::id::{Incarnation, NetworkId, PeerId};
-use crate::time::{Duration, Instant, WallTime};
-use crate::wire::PeerAddr;
 
 /// The most peers in a catalog, tombstones included.
 pub(super) const PEERS_MAX: usize = 65_536;

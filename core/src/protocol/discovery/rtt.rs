@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-
-use crate::id::PeerId;
-use crate::protocol::rtt::Estimate;
-use crate::time::{Duration, Instant};
+use smalti_base::id::PeerId;
+use smalti_base::rtt::Estimate;
+use smalti_base::time::{Duration, Instant};
 
 /// The most probes under way at once.
 pub(super) const OUTSTANDING_MAX: usize = 16;

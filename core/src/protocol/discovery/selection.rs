@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use smalti_base::id::PeerId;
+
 use super::{Catalog, PeerEntry};
-use crate::id::PeerId;
 
 /// The peers whose entries meet a condition, kept up with a catalog.
 ///

@@ -7,6 +7,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::PeerAddr;
+
 use super::catalog::Record;
 use super::context::Context;
 use super::entry::VerifiedEntry;
@@ -17,9 +21,6 @@ use super::messages::{
 use super::overlay::broadcast::record_len;
 use super::range::{Fingerprint, PARTS, Range};
 use super::records::PEERS_MAX;
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
-use crate::wire::PeerAddr;
 
 /// Ranges with no more entries than this are listed, not split.
 const LISTED_MAX: u32 = 8;

@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
 
 /// What is remembered of how long calls took is halved in this time, so that a handler that was slow is tried again.
 const HALVED_AFTER: Duration = Duration::from_secs(5);

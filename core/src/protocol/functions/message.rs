@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, FunctionId, Incarnation};
+use smalti_base::schema::{Difference, Schema};
+use smalti_base::time::Duration;
+use smalti_base::wire;
+use smalti_base::wire::Alpn;
 
 use crate::datum::{Datum, DecodeError};
-use crate::id::{Digest, FunctionId, Incarnation};
 use crate::protocol::discovery::PeerEntry;
-use crate::schema::{Difference, Schema};
-use crate::time::Duration;
-use crate::wire;
-use crate::wire::Alpn;
 
 /// The protocol of calls.
 pub const FUNCTIONS_ALPN: Alpn = Alpn::new("/smalti/functions/1");

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Key, Repeats};
-use crate::id::{Incarnation, PeerId};
 #[cfg(smalti_mutants)]
-use crate::protocol::Mutant;
-use crate::protocol::mutant;
-use crate::time::{Duration, Instant};
+use smalti_base::Mutant;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::{Key, Repeats};
 
 /// How long outcomes are kept.
 pub const KEPT_FOR: Duration = Duration::from_secs(120);
@@ -133,7 +134,7 @@ mod tests {
     fn deliberate_bugs_are_noticed() {
         let noticed_by: [(Mutant, fn(Outcomes<&'static str>)); 1] =
             [(Mutant::CallOfFormerRunBegun, nothing_is_begun_twice)];
-        crate::protocol::assert_noticed(&noticed_by, |mutant| Outcomes {
+        smalti_base::assert_noticed(&noticed_by, |mutant| Outcomes {
             mutant: Some(mutant),
             ..Outcomes::new(RUN)
         });

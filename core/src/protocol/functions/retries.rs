@@ -1,8 +1,8 @@
 //! What becomes of a call whose handler was lost while it had it.
 
 #[cfg(smalti_mutants)]
-use crate::protocol::Mutant;
-use crate::protocol::mutant;
+use smalti_base::Mutant;
+use smalti_base::mutant;
 
 /// So many in a row, whatever was called before.
 const MAX: u32 = 10;
@@ -113,7 +113,7 @@ mod tests {
             Mutant::LostCallTriedElsewhere,
             what_is_not_idempotent_goes_to_no_other_handler,
         )];
-        crate::protocol::assert_noticed(&noticed_by, |mutant| Retries {
+        smalti_base::assert_noticed(&noticed_by, |mutant| Retries {
             mutant: Some(mutant),
             ..Retries::new(false, false)
         });

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::id::{Digest, PeerId};
+use smalti_base::id::{Digest, PeerId};
+
 use crate::protocol::consensus::{Certificate, Generation, Index, Position, Stretch};
 use crate::protocol::raft::Raft;
 

@@ -3,14 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use smalti_base::id::Incarnation;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
 use super::state::{Group, Stage};
-use crate::id::Incarnation;
 use crate::protocol::consensus::{
     Charter, CreationRule, Generation, Member, Output, Position, Report, Standing, Statement,
     Verdict,
 };
-use crate::protocol::mutant;
-use crate::time::{Duration, Instant};
 
 /// A writer that has met no reader which has kept the state looks for one for so long: discovery may take its time.
 const KEPT_PATIENCE: Duration = Duration::from_secs(30);

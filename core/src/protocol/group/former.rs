@@ -7,14 +7,15 @@
 
 use std::collections::BTreeSet;
 
+use smalti_base::id::Incarnation;
+use smalti_base::mutant;
+use smalti_base::time::Duration;
+
 use super::state::Group;
-use crate::id::Incarnation;
 use crate::protocol::consensus::{
     Envelope, Generation, Hello, Index, Inquiry, LeadershipPreference, Message, Remains, Run, Runs,
     StorageClass, Terms,
 };
-use crate::protocol::mutant;
-use crate::time::Duration;
 
 /// A node that has left its group, and keeps nothing of it.
 #[derive(Debug)]

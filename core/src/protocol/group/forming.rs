@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use rand::Rng;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::mutant;
+use smalti_base::time::Instant;
 
 use super::state::{Forming, Group, Invitation, Merging, Recovering, Stage};
-use crate::id::{Incarnation, PeerId};
 use crate::protocol::consensus::{
     Charter, CreationRule, Event, Generation, Index, LeadershipPreference, Manifest, Member,
     Message, Position, Term, VOTERS_MAX,
 };
-use crate::protocol::mutant;
 use crate::protocol::raft::{Leading, Peer};
 use crate::protocol::replica::Standing;
-use crate::time::Instant;
 
 /// `Any` waits for candidates it has not met so many times as long as for others.
 const PATIENCE: u32 = 3;

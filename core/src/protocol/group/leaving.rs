@@ -3,10 +3,11 @@
 //! A voter that leaves waits until another member has taken its place and the others have committed that. Its last message is a
 //! farewell: it says that nothing of this incarnation follows, so that nobody has to wait for it.
 
+use smalti_base::time::Instant;
+
 use super::state::{Group, Leaving, Stage};
 use crate::protocol::consensus::{LeadershipPreference, Member, Message, StopReason};
 use crate::protocol::raft::Peer;
-use crate::time::Instant;
 
 impl Group {
     /// Leaves the group for good.

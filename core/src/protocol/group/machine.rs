@@ -10,6 +10,9 @@ mod snapshots;
 use std::cell::Cell;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::time::Instant;
+use smalti_base::{Machine, mutant};
 
 use self::going_over::Following;
 use super::certificates::Certifier;
@@ -17,7 +20,6 @@ use super::former::Former;
 use super::reads::{Asker, Asking};
 use super::state::Group;
 use super::terms::Own;
-use crate::id::{Incarnation, PeerId};
 use crate::protocol::consensus::{
     CallId, Commands, Config, Entry, Envelope, Event, Identity, Index, Input, Merge, Message,
     Outcome, Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection,
@@ -27,8 +29,6 @@ use crate::protocol::consensus::{
 use crate::protocol::keys::WriteKey;
 use crate::protocol::raft::{CatchUp, Pulse, Reader, Saving, SnapshotShelf};
 use crate::protocol::replica::{Client, Replica};
-use crate::protocol::{Machine, mutant};
-use crate::time::Instant;
 
 /// Entries that a leader has not committed yet, at most: what comes above is left to be sent again.
 const UNCOMMITTED_MAX: u64 = 65_536;

@@ -5,14 +5,15 @@
 //! has lost anything: a sealed generation that no other takes in is reopened. What the entries mean is for
 //! [`Standing`] to say; no safety rests on what a leader believes, nor on these messages.
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::state::Group;
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     Generation, Index, Member, Merge, Message, Payload, Phase, Position, Seal, Weight,
 };
-use crate::protocol::mutant;
 use crate::protocol::replica::Standing;
-use crate::time::Instant;
 
 /// A sealed generation is reopened once nothing has come of another one for so many election timeouts.
 const REOPEN_PATIENCE: u32 = 4;

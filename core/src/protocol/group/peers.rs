@@ -1,13 +1,14 @@
 //! Members say to each other who they are, and take note of it.
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::state::{Contact, Group};
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     Envelope, Generation, Hello, LeadershipPreference, Member, Message, Run, TIME_MAX,
 };
-use crate::protocol::mutant;
 use crate::protocol::raft::Peer;
-use crate::time::Instant;
 
 /// A hello that has come, with what all that looks at it has to know.
 struct Heard<'a> {
@@ -114,7 +115,7 @@ impl Group {
         });
         let due: Vec<PeerId> = due.collect();
         #[cfg(smalti_mutants)]
-        let due = crate::protocol::mutants::in_any_order(&self.config, due);
+        let due = crate::protocol::group::peers::in_any_order(&self.config, due);
         for peer in due {
             self.say_hello(peer);
         }
@@ -390,4 +391,18 @@ impl Group {
         let is_certain = leading.joined(now, heard.sender, last, is_new_run, runs, known);
         is_certain && !mutant!(self.config, SuspicionEndsWithTerm)
     }
+}
+
+/// `peers` in the order of a default-hashed set, where that rule is broken.
+#[cfg(smalti_mutants)]
+#[allow(clippy::disallowed_types)]
+pub(super) fn in_any_order(
+    config: &crate::protocol::consensus::Config,
+    peers: Vec<PeerId>,
+) -> Vec<PeerId> {
+    if !smalti_base::mutant!(config, DefaultHashedOrder) {
+        return peers;
+    }
+    let set: std::collections::HashSet<_> = peers.into_iter().collect();
+    set.into_iter().collect()
 }

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use smalti_base::time::{Duration, Instant};
+
 use crate::protocol::consensus::{Index, Member, Output, ReadError, ReadId, Term};
-use crate::time::{Duration, Instant};
 
 /// Reads that wait, at most.
 const WAITING_MAX: usize = 65_536;

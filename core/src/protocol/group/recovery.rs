@@ -7,17 +7,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
 use super::merging::{Destination, Why};
 use super::state::{Decision, Group, Order, Recovering, Round};
 use super::survey::{Answer, Finding, Left, Survey};
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     Event, Generation, Index, Inquiry, Member, Message, NAMED_MAX, Part, Position, RecoveryPromise,
     Remains, Stalled,
 };
-use crate::protocol::mutant;
 use crate::protocol::raft::Peer;
-use crate::time::{Duration, Instant};
 
 /// A member that has heard no leader for so many times the longest election timeout asks what is left.
 const PATIENCE: u32 = 3;

@@ -8,15 +8,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
 
 use super::state::{Group, Stage};
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     Charter, Entry, Generation, Index, Kept, Message, Offer, Position, Snapshot, Stretch,
     chunk_digest,
 };
-use crate::protocol::mutant;
-use crate::time::Instant;
 
 /// So many times members are asked, at most: each of them can have a writer wait, and come again.
 const ASKED_MAX: u32 = 128;

@@ -11,12 +11,13 @@
 //! replaced, so that nothing new is asked of the rules; and each message names the incarnation, the run and the generation
 //! that it is from, which are looked at as if it had come by itself. By kind, in [`is_passed_on`]:
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::state::{Contact, Group};
-use crate::id::PeerId;
 use crate::protocol::consensus::{Envelope, Message, Output, Relay};
-use crate::protocol::mutant;
 use crate::protocol::raft::{Peer, Way};
-use crate::time::Instant;
 
 /// Members that one leader reaches by others, at most.
 const RELAYED_MAX: usize = 256;

@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Digest, GroupId, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::certificates::Certificates;
 use super::creating::Creating;
@@ -11,7 +13,6 @@ use super::regaining::Regaining;
 use super::stopping::Stopping;
 use super::survey::Answer;
 use super::terms::Own;
-use crate::id::{Digest, GroupId, PeerId};
 use crate::protocol::consensus::{
     Charter, Config, Difference, Event, Generation, Identity, Index, Member, Message, Output,
     Payload, Position, Recovered, RecoveryPromise, Role, Rules, Run, Seal, Stalled, StopReason,
@@ -20,7 +21,6 @@ use crate::protocol::consensus::{
 use crate::protocol::keys::WriteKey;
 use crate::protocol::raft::{Context, Disk, Peer, Raft, State};
 use crate::protocol::replica::Standing;
-use crate::time::{Duration, Instant};
 
 /// A node in its group. Its rules lie in the files of this folder, by subject.
 pub(in crate::protocol) struct Group {

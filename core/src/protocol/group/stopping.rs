@@ -3,10 +3,11 @@
 //! The leader says so to one member at a time, while all others keep up. The next one waits until as many are there again, or
 //! until the time that the leader has given has passed.
 
+use smalti_base::time::{Duration, Instant};
+
 use super::state::Group;
 use crate::protocol::consensus::{LeadershipPreference, Member, Message, Run, StorageClass};
 use crate::protocol::raft::Context;
-use crate::time::{Duration, Instant};
 
 /// How long a member has to stop and come back before another one may.
 const GRANTED_FOR: Duration = Duration::from_secs(30);

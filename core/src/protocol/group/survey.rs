@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+
 use crate::protocol::consensus::{Config, Generation, Member, Part, Position, Remains};
-use crate::protocol::mutant;
 
 /// What a peer has answered, and who it was.
 #[derive(Clone, Debug)]
@@ -229,8 +230,9 @@ fn could_win(
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::{Digest, Incarnation};
+
     use super::*;
-    use crate::id::{Digest, Incarnation};
     use crate::protocol::consensus::{Index, Term};
 
     const OF: u8 = 7;
@@ -371,7 +373,7 @@ mod tests {
     #[test]
     fn deliberate_bugs_are_noticed() {
         let config = Config {
-            mutant: Some(crate::protocol::Mutant::FormerBesideForgetful),
+            mutant: Some(smalti_base::Mutant::FormerBesideForgetful),
             ..Config::default()
         };
         assert!(goes_on_beside_one_that_has_forgotten(&config));

@@ -1,13 +1,14 @@
 //! The options that members must share: compared when two nodes meet, and in the log where applying it depends on them.
 
+use smalti_base::id::{PeerId, UniqueId};
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::state::{Contact, Group};
-use crate::id::{PeerId, UniqueId};
 use crate::protocol::consensus::{
     Difference, Entry, Event, Generation, Hello, Member, Payload, Rules, Terms,
 };
-use crate::protocol::mutant;
 use crate::protocol::raft::Peer;
-use crate::time::Instant;
 
 /// What this node has and knows, whatever the group has.
 #[derive(Clone, Copy, Debug)]

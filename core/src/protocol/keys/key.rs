@@ -4,10 +4,10 @@ use std::fmt;
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use rand::Rng;
+use smalti_base::id::{Digest, GroupId, hex};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::WriteVerifier;
-use crate::id::{Digest, GroupId, hex};
 
 /// What the value that stands for a key in its group's id is derived for. It proves nothing: that takes another
 /// value of the key.

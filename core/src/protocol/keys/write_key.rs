@@ -3,10 +3,10 @@
 use std::fmt;
 
 use rand::Rng;
+use smalti_base::id::{Digest, InvalidSignature, PeerId, SecretKey, Signature};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::key::of_text;
-use crate::id::{Digest, InvalidSignature, PeerId, SecretKey, Signature, hex};
 
 /// What those share who may write to a group, and its other members do not know: 32 bytes. Erased from memory when
 /// dropped, never shown by `Debug`, never sent.
@@ -25,7 +25,7 @@ use crate::id::{Digest, InvalidSignature, PeerId, SecretKey, Signature, hex};
 /// let text = key.verifier().to_string();
 /// let verifier: WriteVerifier = text.parse()?;
 /// assert_eq!(verifier, key.verifier());
-/// # Ok::<(), smalti_core::id::ParseIdError>(())
+/// # Ok::<(), smalti_base::id::ParseIdError>(())
 /// ```
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
 pub struct WriteKey([u8; 32]);
@@ -115,7 +115,7 @@ impl WriteVerifier {
     }
 }
 
-hex::text_and_serde!(impl [] for WriteVerifier, "write verifier");
+smalti_base::text_and_serde!(impl [] for WriteVerifier, "write verifier");
 
 /// Who may write to a group, and whether this node may.
 #[derive(Clone, Debug, Default)]
@@ -189,7 +189,7 @@ mod tests {
             key.verifier().to_string(),
             "ed58e09cf7afc88913b18da837cf052a916adc6ab60ed5ba7d393dea090d2bb9"
         );
-        let digits = hex::encode(key.as_bytes());
+        let digits = smalti_base::id::hex::encode(key.as_bytes());
         assert_eq!(WriteKey::new(&digits).verifier(), key.verifier());
         // What the key of a group is that was made of the same text: whoever knows that does not know this one.
         let of_group = "bdf6323f5dabd7a88720848df15e68844b8f3dddbc309b7a01492b1119f5eaf7";
@@ -213,7 +213,7 @@ mod tests {
     fn a_verifier_is_written_in_digits_and_encoded_in_bytes() {
         let verifier = WriteKey::from_bytes([1; 32]).verifier();
         assert_eq!(verifier.to_string().parse(), Ok(verifier));
-        let bytes = crate::wire::encode(&verifier).unwrap();
+        let bytes = smalti_base::wire::encode(&verifier).unwrap();
         assert_eq!(bytes[..], verifier.as_bytes()[..]);
         let error = "xyz".parse::<WriteVerifier>().unwrap_err().to_string();
         assert!(error.contains("write verifier"), "{error}");

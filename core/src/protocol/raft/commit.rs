@@ -1,11 +1,12 @@
 //! The commit index: the quorum, and what else has to be true before a leader counts on it.
 
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::context::Context;
 use super::leading::Leading;
 use super::state::{Raft, State};
 use crate::protocol::consensus::{Configuration, Index, Member};
-use crate::protocol::mutant;
-use crate::time::Instant;
 
 /// A learner that was waited for in vain is not waited for again during so many election timeouts.
 const LEARNER_PAUSE: u32 = 10;

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::disk::Disk;
-use crate::id::{Incarnation, PeerId};
 use crate::protocol::consensus::{
     Event, Generation, Index, LeadershipPreference, Member, Output, Run,
 };
-use crate::time::{Duration, Instant};
 
 /// Whether the node of a peer is heard, whatever it says in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

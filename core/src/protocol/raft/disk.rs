@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use crate::id::PeerId;
+use smalti_base::id::PeerId;
+
 use crate::protocol::consensus::{
     Entry, Envelope, HardState, Index, Manifest, Output, StagedChunk, Write, WriteId,
 };
@@ -230,9 +231,9 @@ impl Disk {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use smalti_base::id::{Digest, Incarnation};
 
     use super::*;
-    use crate::id::{Digest, Incarnation};
     use crate::protocol::consensus::{Configuration, Generation, Message, Position, Run, Term};
 
     #[test]

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
 use super::context::Context;
 use super::leading::Leading;
 use super::progress::Progress;
 use super::state::{Ballot, Raft, State};
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     LeadershipPreference, Member, Message, Payload, Position, Term, Vote, VoteRequest, WriteId,
 };
-use crate::protocol::mutant;
-use crate::time::{Duration, Instant};
 
 impl Raft {
     /// Tells the voters, and where the leader has slept the learners as well, that this member leads no longer. They may hear it though it does not hear them, and would wait until they

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use smalti_base::time::Instant;
+
 use super::progress::Progress;
 use crate::protocol::consensus::{Index, Member, Run, Runs, Term};
-use crate::time::Instant;
 
 /// A handover of leadership.
 #[derive(Clone, Copy, Debug)]

@@ -248,8 +248,9 @@ impl Log {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::{Incarnation, PeerId};
+
     use super::*;
-    use crate::id::{Incarnation, PeerId};
 
     fn entry(index: u64, term: u64) -> Entry {
         Entry {

@@ -7,16 +7,17 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
 use super::context::Context;
 use super::leading::Leading;
 use super::state::{Raft, State};
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     Configuration, CreationRule, Index, LeadershipPreference, Member, Message, Payload,
     StorageClass,
 };
-use crate::protocol::mutant;
-use crate::time::{Duration, Instant};
 
 /// A member that was demoted often waits no longer than this for its next promotion.
 const PROBATION_MAX: Duration = Duration::from_secs(300);

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use smalti_base::id::GroupId;
 
 use super::outline::Outline;
-use crate::id::GroupId;
 use crate::protocol::consensus::{
     Entry, HardState, Index, Recovered, Snapshot, Storage, StorageError, Write,
 };

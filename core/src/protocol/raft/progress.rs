@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 
+use smalti_base::time::Instant;
+
 use crate::protocol::consensus::{Index, Run};
-use crate::time::Instant;
 
 /// Appends on their way to one member, at most: with fewer the wire idles, with more a slow member holds
 /// more of the leader's memory, and batches are smaller.

@@ -1,10 +1,11 @@
 //! Strong reads by the read index (Ongaro 2014, section 6.4).
 
+use smalti_base::mutant;
+
 use super::context::Context;
 use super::leading::Reader;
 use super::state::{Raft, State};
 use crate::protocol::consensus::{Index, Message};
-use crate::protocol::mutant;
 
 /// Reads that wait at a leader, at most; more are dropped, and asked again by those who want them.
 const WAITING_MAX: usize = 65_536;

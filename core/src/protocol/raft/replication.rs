@@ -1,5 +1,8 @@
 //! Replication: what a leader sends, and what a follower makes of it.
 
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::context::Context;
 use super::log::Log;
 use super::progress::Pace;
@@ -7,8 +10,6 @@ use super::state::{Raft, State};
 use crate::protocol::consensus::{
     Append, AppendOutcome, AppendReply, Entry, Envelope, Index, Member, Message, Output, Position,
 };
-use crate::protocol::mutant;
-use crate::time::Instant;
 
 /// Bytes of entries in one append, about.
 const APPEND_BYTES: usize = 512 << 10;

@@ -7,13 +7,14 @@
 //! Nothing that is safe rests on any of this: a leader that sleeps counts only on what the others have acknowledged, like any leader, and a
 //! follower that takes a live leader for dead asks the others first.
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
 use super::context::{Context, Pulse};
 use super::leading::Leading;
 use super::state::{Raft, State};
-use crate::id::PeerId;
 use crate::protocol::consensus::{LeadershipPreference, Member, Message, Term};
-use crate::protocol::mutant;
-use crate::time::{Duration, Instant};
 
 /// A leader falls asleep once nothing has happened for so many heartbeat intervals.
 const AWAKE_FOR: u32 = 4;

@@ -6,18 +6,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
 use super::catch_up::LogView;
 use super::context::Context;
 use super::leading::Leading;
 use super::log::Log;
-use crate::id::{Incarnation, PeerId};
 use crate::protocol::consensus::{
     Charter, Config, Configuration, Entry, Envelope, Event, Generation, HardState, Index,
     LeadershipPreference, Manifest, Member, Message, Output, Payload, Position, Recovered, Run,
     Runs, Seal, Seals, Term, WriteId, access,
 };
-use crate::protocol::mutant;
-use crate::time::{Duration, Instant};
 
 /// A voter that only observes by now leaves standing for election to the others, unless none of them can win.
 const OBSERVER_FACTOR: u32 = 3;

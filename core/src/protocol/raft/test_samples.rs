@@ -6,16 +6,16 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::time::Instant;
 
 use super::context::Context;
 use super::disk::Disk;
 use super::state::Raft;
-use crate::id::{Digest, GroupId, Incarnation, PeerId};
 use crate::protocol::consensus::{
     Charter, Config, Configuration, Entry, Generation, HardState, Index, LeadershipPreference,
     Manifest, Member, Payload, Position, Rules, Runs, SEALS, StagedChunk, Term,
 };
-use crate::time::Instant;
 
 pub(in crate::protocol) fn hard_state(boot: u64) -> HardState {
     HardState {

@@ -1,10 +1,11 @@
 //! Handing over leadership (Ongaro 2014, section 3.10).
 
+use smalti_base::time::Instant;
+
 use super::context::Context;
 use super::leading::Transfer;
 use super::state::{Raft, State};
 use crate::protocol::consensus::{Member, Message};
-use crate::time::Instant;
 
 /// So many election timeouts lie between a handover that came to nothing and the next one.
 const TRANSFER_PAUSE: u32 = 2;

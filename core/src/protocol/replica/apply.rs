@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::wire::Values;
+use smalti_base::{mutant, wire};
 
 use super::restoring::Restoring;
 use super::sessions::{Session, Sessions};
@@ -17,8 +19,6 @@ use crate::protocol::consensus::{
     RULES_RELEASE, RestoreError, RestoreStep, Rules, Sequence, SessionId, Snapshot, StateMachine,
     Weight, chunk_digest,
 };
-use crate::protocol::mutant;
-use crate::wire::{self, Values};
 
 /// About so many bytes are in one chunk of a snapshot.
 pub(in crate::protocol) const CHUNK_LEN: usize = 64 << 10;
@@ -727,9 +727,9 @@ pub(in crate::protocol) mod testing {
     //! A small state machine, and entries for it.
 
     use bytes::Bytes;
+    use smalti_base::id::{GroupId, Incarnation, PeerId};
 
     use super::*;
-    use crate::id::{GroupId, Incarnation, PeerId};
     use crate::protocol::consensus::{Charter, CommandsBuilder, Member, Run, Term};
 
     /// The commands it was given, in order. The output is the place that a command got.
@@ -827,10 +827,10 @@ pub(in crate::protocol) mod testing {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use smalti_base::id::Digest;
 
     use super::testing::{List, batch, creation, creation_by, entry, owner};
     use super::*;
-    use crate::id::Digest;
     use crate::protocol::consensus::Run;
 
     fn replica(me: u8, snapshot_interval: u64) -> Replica<List> {

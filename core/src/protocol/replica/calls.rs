@@ -7,13 +7,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use smalti_base::time::Instant;
+
 use super::apply::Applied;
 use super::sessions::Sessions;
 use crate::protocol::consensus::{
     Batch, COMMAND_LEN_MAX, CallId, Commands, CommandsBuilder, Generation, Member, Outcome,
     Outputs, Owner, Rejection, Sequence, SessionId, Term, Version,
 };
-use crate::time::Instant;
 
 /// So many calls may wait.
 pub(in crate::protocol) const WAITING_MAX: usize = 65_536;
@@ -1133,7 +1134,7 @@ mod tests {
         execute(&mut client, 2..4);
         client.give_up(CallId(1));
         client.give_up(CallId(3));
-        let into = Generation(crate::id::Digest::from_bytes([1; 32]));
+        let into = Generation(smalti_base::id::Digest::from_bytes([1; 32]));
         client.discard(owner(7), generation(), into);
         let discarded = Outcome::Discarded {
             generation: generation(),

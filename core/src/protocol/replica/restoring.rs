@@ -1,12 +1,12 @@
 //! A backup on its way into the state. It is part of the replicated state: every member has the same parts of it.
 
 use bytes::Bytes;
+use smalti_base::wire;
 
 use crate::protocol::consensus::{
     ApplyContext, CommandsIter, Outputs, OutputsBuilder, RestoreOutcome, RestoreStep, SessionId,
     StateMachine,
 };
-use crate::wire;
 
 /// The parts that have come. A clone costs little, whatever their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -251,7 +251,7 @@ mod tests {
     #[cfg(smalti_mutants)]
     #[test]
     fn deliberate_bugs_are_noticed() {
-        use crate::protocol::{Mutant, assert_noticed};
+        use smalti_base::{Mutant, assert_noticed};
         let noticed_by: [(Mutant, fn(Config)); 1] =
             [(Mutant::BackupLostInSnapshot, all_put_the_same_back)];
         assert_noticed(&noticed_by, |mutant| Config {

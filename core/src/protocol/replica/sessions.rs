@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::wire;
+use smalti_base::wire::Values;
 
 use crate::protocol::consensus::{Index, Outputs, Owner, SEQUENCE_MAX, Sequence, SessionId};
-use crate::wire::{self, Values};
 
 /// Counted for each output beside its bytes, so that empty ones are bounded as well.
 const OUTPUT_OVERHEAD: u64 = 32;
@@ -401,9 +402,9 @@ impl Encoded {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use smalti_base::id::{Incarnation, PeerId};
 
     use super::*;
-    use crate::id::{Incarnation, PeerId};
     use crate::protocol::consensus::{Member, Run};
 
     const ID: SessionId = SessionId(Index(3));

@@ -6,11 +6,11 @@
 //! end in favour of each other, nor do more of them in a circle. The book's page on consensus has the details.
 
 use serde::{Deserialize, Serialize};
+use smalti_base::mutant;
 
 use crate::protocol::consensus::{
     Ancestor, Config, Entry, Generation, Payload, Phase, Seal, Weight,
 };
-use crate::protocol::mutant;
 
 /// The most generations that one remembers to continue; the oldest are forgotten first.
 const ANCESTORS_MAX: usize = 16;
@@ -126,8 +126,9 @@ impl Standing {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::Digest;
+
     use super::*;
-    use crate::id::Digest;
     use crate::protocol::consensus::{Index, Position, Term};
 
     const OURS: Generation = generation(5);

@@ -1,7 +1,7 @@
 //! How fast a consumer is sent to: a token bucket, kept as the time at which it would be full again (the generic
 //! cell rate algorithm, ITU-T I.371).
 
-use crate::time::{Duration, Instant};
+use smalti_base::time::{Duration, Instant};
 
 /// What may be sent at once after a pause, as a time at the full rate.
 pub const BURST: Duration = Duration::from_millis(50);

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
 
 use super::{Beginning, Place};
-use crate::id::PeerId;
-use crate::time::Duration;
 
 /// The most bytes that are kept unless another number is given: 256 MiB.
 const BYTES_MAX: u64 = 256 << 20;

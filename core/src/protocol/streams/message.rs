@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, StreamId, UniqueId};
+use smalti_base::schema::{Difference, SCHEMA_LEN_MAX};
+use smalti_base::wire::{Alpn, CloseCode};
 
 use super::Criteria;
-use crate::id::{Digest, StreamId, UniqueId};
-use crate::schema::{Difference, SCHEMA_LEN_MAX};
-use crate::wire::{Alpn, CloseCode};
 
 /// The protocol of subscriptions.
 pub const STREAMS_ALPN: Alpn = Alpn::new("/smalti/streams/1");
@@ -178,9 +178,10 @@ impl Refusal {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::wire;
+
     use super::*;
     use crate::protocol::streams::criteria::CRITERIA_LEN_MAX;
-    use crate::wire;
 
     #[test]
     fn the_longest_handshake_messages_fit_their_limit() {

@@ -31,5 +31,4 @@ pub use message::{
     ProducerInstance, REPLY_LEN_MAX, Refusal, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom,
     Verdict,
 };
-
-pub use super::backoff::{Backoff, BackoffError};
+pub use smalti_base::backoff::{Backoff, BackoffError};

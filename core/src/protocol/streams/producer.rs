@@ -15,13 +15,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use smalti_base::id::PeerId;
+use smalti_base::schema::Difference;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::CloseCode;
+
 use super::criteria::CRITERIA_MAX;
 use super::{ConsumerNumber, Criteria, ProducerInstance, Refusal, Subscribe};
-use crate::id::PeerId;
-use crate::protocol;
-use crate::schema::Difference;
-use crate::time::{Duration, Instant};
-use crate::wire::CloseCode;
 
 /// The most consumers of a producer, whatever it is configured to.
 pub const CONSUMERS_MAX: usize = 16_384;
@@ -500,7 +500,7 @@ impl Machine {
     }
 }
 
-impl protocol::Machine for Machine {
+impl smalti_base::Machine for Machine {
     type Input = Input;
     type Output = Output;
 
@@ -649,10 +649,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
-    use protocol::Machine as _;
+    use smalti_base::Machine as _;
+    use smalti_base::id::{Digest, StreamId};
 
     use super::*;
-    use crate::id::{Digest, StreamId};
 
     const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([2; 32]);
 

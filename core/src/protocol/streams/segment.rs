@@ -16,10 +16,10 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
+use smalti_base::time::WallTime;
+use smalti_base::wire::{Chunks, FRAME_HEADER_LEN, FrameBuffer, decode, encode_into};
 
 use super::Marker;
-use crate::time::WallTime;
-use crate::wire::{Chunks, FRAME_HEADER_LEN, FrameBuffer, decode, encode_into};
 
 /// The bytes of a segment's header, after the length of the frame.
 pub const HEADER_LEN: usize = 20;
@@ -597,9 +597,9 @@ impl Progress {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use smalti_base::wire::FrameBuffer;
 
     use super::*;
-    use crate::wire::FrameBuffer;
 
     fn push(writer: &mut SegmentWriter, out: &mut BytesMut, message: &[u8]) {
         writer

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::backoff::Backoff;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::{Expiration, Mark, Marks, TicketClass};
-use crate::id::PeerId;
-use crate::protocol;
-use crate::protocol::backoff::Backoff;
-use crate::time::{Duration, Instant, WallTime};
 
 /// A peer is asked for the tickets of a class no more often than this, however often it changes them.
 const ASK_AT_MOST_EVERY: Duration = Duration::from_secs(1);
@@ -498,7 +497,7 @@ impl Machine {
     }
 }
 
-impl protocol::Machine for Machine {
+impl smalti_base::Machine for Machine {
     type Input = Input;
     type Output = Output;
 

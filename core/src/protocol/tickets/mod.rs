@@ -24,9 +24,8 @@ mod tests;
 use bytes::Bytes;
 pub use machine::{Decision, GateId, Input, Machine, Output, Shown};
 use serde::{Deserialize, Serialize};
+use smalti_base::wire::Alpn;
 pub use ticket::{Expiration, Mark, Marks, Ticket, TicketClass};
-
-use crate::wire::Alpn;
 
 /// The protocol by which tickets are shown.
 pub const TICKETS_ALPN: Alpn = Alpn::new("/smalti/tickets/1");

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine as _;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::*;
-use crate::id::PeerId;
-use crate::protocol::Machine as _;
-use crate::time::{Duration, Instant, WallTime};
 
 const PEER: PeerId = PeerId::from_bytes([1; 32]);
 const GATE: GateId = GateId(1);

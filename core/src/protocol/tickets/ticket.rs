@@ -5,11 +5,11 @@ use std::fmt;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, UniqueId};
+use smalti_base::time::WallTime;
+use smalti_base::wire;
 
-use crate::id::{Digest, UniqueId};
 use crate::protocol::discovery::PeerEntry;
-use crate::time::WallTime;
-use crate::wire;
 
 /// Names the kind of a ticket, and so who understands it.
 pub type TicketClass = UniqueId;

@@ -12,10 +12,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
+use smalti_base::time::{Duration, Instant};
 
 pub use self::reachable::{RELAY_ALPN, Reachable};
 pub use self::route::{Route, Way, is_made_up, made_up_address};
-use crate::time::{Duration, Instant};
 
 /// What precedes each packet of a way.
 pub const HEADER_LEN: usize = 8;

@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_base::wire;
+use smalti_base::wire::Alpn;
 
-use crate::id::PeerId;
 use crate::protocol::discovery::PeerEntry;
-use crate::wire::{self, Alpn};
 
 /// The protocol between relays and their clients.
 pub const RELAY_ALPN: Alpn = Alpn::new("/smalti/relay/1");

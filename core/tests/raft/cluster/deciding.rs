@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use smalti_core::id::GroupId;
-use smalti_core::protocol::Machine;
+use smalti_base::Machine;
+use smalti_base::id::GroupId;
+use smalti_base::time::Instant;
 use smalti_core::protocol::consensus::{Input, Standing, Statement, Verdict};
 use smalti_core::protocol::creation::{self, Decider, Speaker};
-use smalti_core::time::Instant;
 
 use super::{Carried, Cluster, Detail};
 use crate::names::{Names, node, peer};

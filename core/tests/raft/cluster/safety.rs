@@ -1,7 +1,7 @@
 //! What the ledger is told of a script: it holds what must be so whatever the script expects.
 
 use bytes::Bytes;
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
 use smalti_core::protocol::consensus::{Envelope, Event, Member, Outcome, StorageClass, Version};
 use smalti_core::protocol::group::GroupMachine;
 use smalti_core::testing::{Floor, Image, List, Seen};

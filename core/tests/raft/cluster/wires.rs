@@ -1,6 +1,6 @@
 //! Messages on their way: delivered, held, lost, and come twice.
 
-use smalti_core::id::Incarnation;
+use smalti_base::id::Incarnation;
 use smalti_core::protocol::consensus::{Envelope, Input, Member, Relay, Role};
 use smalti_core::protocol::group::Reply;
 

@@ -1,9 +1,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use smalti_base::id::{NetworkId, PeerId, SecretKey};
+use smalti_base::time::WallTime;
 use smalti_core::discovery::{PeerAddr, PeerEntry};
 use smalti_core::tickets::Ticket;
-use smalti_core::time::WallTime;
-use smalti_core::{NetworkId, PeerId, SecretKey};
 
 use super::*;
 use crate::tickets::{Algorithm, JwtTicketBuilder, SigningKey};

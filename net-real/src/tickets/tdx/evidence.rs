@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use dcap_qvl::QuoteCollateralV3;
 use serde::{Deserialize, Serialize};
-use smalti_core::id::Digest;
-use smalti_core::time::WallTime;
-use smalti_core::{NetworkId, PeerId};
+use smalti_base::id::{Digest, NetworkId, PeerId};
+use smalti_base::time::WallTime;
 
 /// What a node shows.
 #[derive(Debug, Serialize, Deserialize)]

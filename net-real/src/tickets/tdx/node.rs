@@ -3,10 +3,11 @@
 use std::io;
 
 use dcap_qvl::quote::Quote;
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire;
+use smalti_core::Network;
 use smalti_core::network::Clock;
 use smalti_core::tickets::{RenewalError, Ticket};
-use smalti_core::time::{Duration, WallTime};
-use smalti_core::{Network, wire};
 
 use super::evidence::{Evidence, report_data};
 use super::measurement::Measurements;

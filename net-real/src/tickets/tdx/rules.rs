@@ -7,9 +7,9 @@ use std::sync::Arc;
 use dcap_qvl::tcb_info::TcbStatus;
 use dcap_qvl::verify::QuoteVerifier;
 use dcap_qvl::{Policy, QuoteClaims, QuotePolicy};
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::{unique_id, wire};
 use smalti_core::tickets::{Expiration, Holder, InvalidTicket, TicketClass, TicketValidator};
-use smalti_core::time::{Duration, WallTime};
-use smalti_core::{unique_id, wire};
 
 use super::evidence::{Evidence, report_data};
 use super::measurement::{Measurement, Measurements, Register};

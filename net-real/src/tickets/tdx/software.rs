@@ -13,8 +13,8 @@ use ring::digest;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
 use rustls::pki_types::PrivatePkcs8KeyDer;
-use smalti_core::time::{Duration, WallTime};
-use smalti_core::wire;
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

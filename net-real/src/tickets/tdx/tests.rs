@@ -1,7 +1,8 @@
+use smalti_base::id::{NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire;
 use smalti_core::discovery::{PeerAddr, PeerEntry};
 use smalti_core::tickets::{Expiration, Holder, TicketValidator};
-use smalti_core::time::{Duration, WallTime};
-use smalti_core::{NetworkId, PeerId, SecretKey, wire};
 
 use super::evidence::{Evidence, report_data};
 use super::*;

@@ -15,7 +15,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use smalti_core::time::Instant;
+use smalti_base::time::Instant;
 use tokio::sync::Notify;
 
 use super::super::socket::Socket;

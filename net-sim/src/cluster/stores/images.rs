@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use smalti_core::id::{GroupId, NetworkId, SecretKey};
+use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_core::protocol::consensus::{Entry, Recovered, Storage, StorageError, Write};
 use smalti_core::protocol::raft::StoreImage;
 use smalti_core::runtime::{Disk, OpenStore};

@@ -10,7 +10,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use smalti_core::id::{NetworkId, SecretKey};
+use smalti_base::id::{NetworkId, SecretKey};
 use smalti_core::protocol::consensus::StorageError;
 use smalti_core::runtime::OpenStore;
 

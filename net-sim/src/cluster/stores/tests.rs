@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use smalti_base::id::{GroupId, Incarnation, SecretKey};
+use smalti_base::time::Instant;
 use smalti_core::NetworkBuilder;
-use smalti_core::id::{GroupId, Incarnation, SecretKey};
 use smalti_core::network::{Backend, Error};
 use smalti_core::protocol::consensus::{HardState, Runs, Storage, StorageError, Term, Write};
 use smalti_core::runtime::{Clock, Runtime, run_blocking};
-use smalti_core::time::Instant;
 
 use crate::cluster::{AppResult, Cause, Control, Simulation, SimulationError};
 

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use smalti_core::id::SecretKey;
+use smalti_base::id::SecretKey;
+use smalti_base::time::Instant;
+use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
     Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig, Runtime,
 };
-use smalti_core::time::Instant;
-use smalti_core::wire::{Alpn, CloseCode};
 
 pub(super) use self::nodes::nodes;
 use super::places::first_address_of;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::{Alpn, CloseCode, Side};
 use smalti_core::runtime::{
     BiStream, BoxFuture, Connection, ConnectionError, RecvStream, SendDatagramError, SendStream,
     StreamError,
 };
-use smalti_core::time::Duration;
-use smalti_core::wire::{Alpn, CloseCode, Side};
 use tokio::sync::Notify;
 
 use super::{Shared, Waiting, wait_for};

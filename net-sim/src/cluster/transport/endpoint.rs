@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::runtime::{BoxFuture, Connection, DialError, Endpoint, Ways};
-use smalti_core::wire::{Alpn, CloseCode};
 use tokio::sync::oneshot;
 
 use super::connection::{Held, SimConnection};

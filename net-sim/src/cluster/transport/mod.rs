@@ -13,9 +13,9 @@ use std::task::{Poll, Waker, ready};
 use endpoint::SimEndpoint;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::time::Instant;
+use smalti_base::wire::Alpn;
 use smalti_core::runtime::{BindError, BoxFuture, Endpoint, EndpointConfig};
-use smalti_core::time::Instant;
-use smalti_core::wire::Alpn;
 use tokio::sync::{Notify, oneshot};
 use ways::KnownWays;
 

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use smalti_core::id::{Digest, PeerId};
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::time::Instant;
+use smalti_base::wire::{CloseCode, Side};
 use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
-use smalti_core::time::Instant;
-use smalti_core::wire::{CloseCode, Side};
 
 use self::recovery::REORDERING_PACKETS;
 use super::packet::{

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
+use smalti_base::time::Instant;
 use smalti_core::runtime::ConnectionError;
-use smalti_core::time::Instant;
 
 use super::super::packet::Frame;
 use super::super::{IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL};

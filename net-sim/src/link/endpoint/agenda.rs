@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use smalti_core::time::Instant;
+use smalti_base::time::Instant;
 
 use super::Handle;
 

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use smalti_core::id::{Digest, PeerId};
-use smalti_core::time::Instant;
-use smalti_core::wire::{CloseCode, Side};
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::time::Instant;
+use smalti_base::wire::{CloseCode, Side};
 
 use super::super::CONNECTIONS_MAX;
 use super::super::connection::Connection;

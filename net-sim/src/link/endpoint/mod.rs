@@ -13,10 +13,10 @@ use bytes::Bytes;
 use handshake::{DIAL_AGAIN, Dial, HalfOpen};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use smalti_core::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
+use smalti_base::wire::{CloseCode, Side};
 use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
-use smalti_core::time::Instant;
-use smalti_core::wire::{CloseCode, Side};
 
 use super::HANDSHAKE_TIMEOUT;
 use super::connection::{Connection, Notice};

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, SinkExt};
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::PeerId;
+use smalti_base::wire::CloseCode;
 use smalti_core::streams::{Consumer, ConsumerEvent, Criteria, Meta, Producer, SubscriptionState};
-use smalti_core::wire::CloseCode;
-use smalti_core::{Network, PeerId, watch};
+use smalti_core::{Network, watch};
 use smalti_sim::rng::{Streams, between, chance};
 use smalti_sim::{AppResult, sleep, timeout};
 use tokio::time::Instant;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use smalti_core::id::{Incarnation, PeerId};
+use smalti_base::id::{Incarnation, PeerId};
 use smalti_core::protocol::streams::segment::SEGMENT_LEN;
 use smalti_core::watch;
 

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use smalti_base::id::PeerId;
+use smalti_base::schema::Schema;
+
 use super::{Theirs, Writer};
-use crate::id::PeerId;
 use crate::protocol::consensus::{CommandSchema, Member, Message, Run};
-use crate::schema::Schema;
 
 /// The schemas that members have told which vote, or may. One that is away keeps its own, since it comes back as what it was, as a rule.
 pub(in crate::node::groups) struct Members {

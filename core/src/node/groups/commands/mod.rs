@@ -23,12 +23,11 @@ mod writer;
 
 pub(super) use members::{Members, News};
 pub(super) use reader::{Reader, Unread};
+use smalti_base::schema::Schema;
 #[cfg(test)]
 pub(super) use tests::introduced;
 use writer::Theirs;
 pub(super) use writer::{Unsuitable, Writer};
-
-use crate::schema::Schema;
 
 /// The most schemas that a group remembers: as many types have its commands had since the oldest entry that anybody needs.
 const SCHEMAS_MAX: usize = 256;

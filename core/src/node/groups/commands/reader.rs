@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
+use smalti_base::schema::{Difference, ReadError, SCHEMA_LEN_MAX, Schema, decode_as, recast};
+use smalti_base::wire;
+use smalti_base::wire::{DecodeError, Values};
 
 use super::{Label, SCHEMAS_MAX, Writer};
 use crate::protocol::consensus::RestoreError;
-use crate::schema::{Difference, ReadError, SCHEMA_LEN_MAX, Schema, decode_as, recast};
-use crate::wire::{self, DecodeError, Values};
 
 /// The schemas that the log has shown so far, the latest used first.
 ///

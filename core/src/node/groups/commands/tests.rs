@@ -2,9 +2,11 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{Incarnation, PeerId, UniqueId};
+use smalti_base::schema::{Schema, TypeInfo};
+use smalti_base::{unique_id, wire};
 
 use super::{Label, Members, News, Reader, Unsuitable, Writer};
-use crate::id::{Incarnation, PeerId, UniqueId};
 use crate::node::groups::bytewise::Answer;
 use crate::node::groups::erased::Erased;
 use crate::node::groups::{Serialized, StateMachine, Stopped};
@@ -12,8 +14,6 @@ use crate::protocol::consensus::{
     ApplyContext, CommandSchema, CommandsBuilder, FrozenState as _, Index, Member, Run,
     StateMachine as _, Term,
 };
-use crate::schema::{Schema, TypeInfo};
-use crate::{unique_id, wire};
 
 /// The command with these bytes as it is in the log at first, whatever they are.
 pub(in crate::node::groups) fn introduced(writer: &Writer, command: &[u8]) -> Vec<u8> {

@@ -7,15 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::id::PeerId;
+use smalti_base::schema::{
+    Difference, Field, ReadError, Schema, TypeInfo, common, decode_as, recast,
+};
+use smalti_base::wire::EncodeError;
+use smalti_base::{schema, wire};
 
 use super::Label;
-use crate::id::PeerId;
 use crate::node::groups::machine::StateMachine;
 use crate::protocol::consensus::CommandsBuilder;
-use crate::schema::{
-    self, Difference, Field, ReadError, Schema, TypeInfo, common, decode_as, recast,
-};
-use crate::wire::{self, EncodeError};
 
 /// Writes the commands of one group on this node.
 ///

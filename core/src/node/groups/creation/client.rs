@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Creations, Decision, First, Message, Pointer, Search, Seeks, Sought, TURNS_FOR, Tell, server,
 };
-use crate::id::{GroupId, PeerId};
 use crate::node::connections::Connections;
 use crate::node::link::{Link, LinkReceiver, LinkSender};
 use crate::node::tasks::Tasks;
 use crate::protocol::consensus::{Answer, Statement};
 use crate::protocol::creation::{Chain, Speaker, Step};
 use crate::runtime::BoxFuture;
-use crate::time::Duration;
 
 /// Time between two attempts to reach the decider. It never gives up: the decider may be started last.
 const RETRY: Duration = Duration::from_secs(1);

@@ -13,12 +13,14 @@ mod server;
 use std::future::pending;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
+use smalti_base::wire::{Alpn, PeerAddr};
 use tokio::sync::{mpsc, oneshot};
 
 use self::client::Client;
 use self::neighbours::{Search, Searcher};
 use self::server::Server;
-use crate::id::{GroupId, PeerId};
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::Discovery;
 use crate::node::link::Protocol;
@@ -28,9 +30,7 @@ use crate::protocol::consensus::{Answer, Statement, Verdict};
 use crate::protocol::creation::Decider;
 use crate::protocol::discovery::BootstrapPeer;
 use crate::runtime::Nearby;
-use crate::time::Duration;
 use crate::watch;
-use crate::wire::{Alpn, PeerAddr};
 
 /// How long it may take to find out who answers at an address. Shorter than whoever asks this node waits for its answer.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,15 +13,16 @@
 
 use std::collections::BTreeSet;
 
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
+use smalti_base::wire::PeerAddr;
+
 use super::EXTENSION;
-use crate::id::PeerId;
 use crate::node::discovery::Discovery;
 use crate::node::tasks::Tasks;
 use crate::protocol::discovery::{Catalog, LocalChange, PeerEntry};
 use crate::runtime::Nearby;
-use crate::time::Instant;
 use crate::watch;
-use crate::wire::PeerAddr;
 
 /// How far the search has come.
 #[derive(Clone, Debug)]

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 
+use smalti_base::Machine;
+use smalti_base::id::{GroupId, PeerId};
 use tokio::sync::mpsc;
 
 use super::{Creations, First, Message, Pointer, client};
-use crate::id::{GroupId, PeerId};
 use crate::node::connections::{Connections, Listener};
 use crate::node::link::Link;
 use crate::node::store::{GroupStore, Store};
 use crate::node::tasks::Tasks;
-use crate::protocol::Machine;
 use crate::protocol::consensus::{Recovered, Statement, StorageError, WriteId};
 use crate::protocol::creation::{Decider, Input, Output, Record, Speaker};
 

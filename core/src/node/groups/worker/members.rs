@@ -1,7 +1,8 @@
 //! What members tell each other past consensus: the type of their commands, and what they hold.
 
+use smalti_base::id::{Digest, PeerId};
+
 use super::Worker;
-use crate::id::{Digest, PeerId};
 use crate::node::groups::agreement::Verdict;
 use crate::node::groups::commands::News;
 use crate::node::groups::error::Stopped;

@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use smalti_base::id::Digest;
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::{FRAME_HEADER_LEN, decode};
 
-use crate::id::Digest;
 use crate::protocol::streams::history::History;
 use crate::protocol::streams::segment::{FRAME_LEN_MAX, HEADER_LEN, Header, without_messages};
 use crate::protocol::streams::{Place, ProducerInstance};
 use crate::runtime::{Disk, DiskFile};
-use crate::time::{Duration, WallTime};
-use crate::wire::{FRAME_HEADER_LEN, decode};
 
 /// A file of this many bytes takes no more segments, or of a quarter of what is to be kept.
 const FILE_LEN: u64 = 16 << 20;

@@ -15,6 +15,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use smalti_base::time::{Duration, Instant, WallTime};
 use tokio::sync::{Notify, Semaphore};
 
 use self::files::Files;
@@ -25,7 +26,6 @@ use super::producer::Core;
 use crate::protocol::streams::history::History;
 use crate::protocol::streams::{Beginning, ProducerInstance};
 use crate::runtime::{Clock, Disk, Runtime, run_blocking};
-use crate::time::{Duration, Instant, WallTime};
 use crate::watch;
 
 /// How long a message may be in memory alone, but for the time that the disk takes.

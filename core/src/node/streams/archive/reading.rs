@@ -4,11 +4,11 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::files::{Chunk, Index, Life, Record, file_name, life_of};
 use crate::protocol::streams::segment::{Header, cut};
 use crate::runtime::DiskFile;
-use crate::wire::FRAME_HEADER_LEN;
 
 /// Segments of one life that follow one upon the other.
 pub(in super::super) struct Batch {

@@ -4,15 +4,15 @@ use std::sync::{Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
+use smalti_base::id::Digest;
+use smalti_base::time::WallTime;
+use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::files::Files;
 use super::*;
-use crate::id::Digest;
 use crate::protocol::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
 use crate::protocol::streams::{Beginning, Place};
 use crate::runtime::DiskFile;
-use crate::time::WallTime;
-use crate::wire::FRAME_HEADER_LEN;
 
 /// A disk in memory that loses what was not synced.
 #[derive(Clone, Debug, Default)]

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use proptest::prelude::*;
+use smalti_base::time::Duration;
+use smalti_base::wire::FrameBuffer;
 
 use super::kept::Kept;
 use super::*;
@@ -16,8 +18,6 @@ use crate::protocol::streams::segment::{
     FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
 };
 use crate::protocol::streams::{Beginning, Marker, Place, ProducerInstance};
-use crate::time::Duration;
-use crate::wire::FrameBuffer;
 
 const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
 
@@ -262,10 +262,10 @@ fn a_late_consumer_gets_all_in_several_batches() {
 #[cfg(smalti_mutants)]
 #[test]
 fn deliberate_bugs_are_noticed() {
-    use crate::protocol::Mutant;
+    use smalti_base::Mutant;
     let noticed_by: [(Mutant, fn(Fanout)); 1] =
         [(Mutant::PlaceBeforeCaughtUp, a_late_consumer_gets_all)];
-    crate::protocol::assert_noticed(&noticed_by, |mutant| {
+    smalti_base::assert_noticed(&noticed_by, |mutant| {
         let fanout = keeping(History::last(1_000), 200, 0);
         fanout.lock().all.kept.as_mut().unwrap().mutant = Some(mutant);
         fanout

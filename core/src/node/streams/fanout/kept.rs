@@ -7,14 +7,14 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::send_queue::BLOCK_LEN;
 use crate::node::metrics;
 use crate::protocol::streams::Beginning;
 use crate::protocol::streams::history::History;
 use crate::protocol::streams::segment::{Header, cut, join};
-use crate::time::{Duration, WallTime};
-use crate::wire::FRAME_HEADER_LEN;
 
 /// The messages of a segment are sent within this time, so that what is kept for a time can be told apart by segments.
 pub(super) const SPAN: Duration = Duration::from_millis(100);
@@ -46,7 +46,7 @@ pub(super) struct Kept {
     behind: u64,
     /// The rule that it breaks.
     #[cfg(smalti_mutants)]
-    pub(super) mutant: Option<crate::protocol::Mutant>,
+    pub(super) mutant: Option<smalti_base::Mutant>,
 }
 
 /// A follower of the queue, which has each message before it may be dropped.

@@ -27,6 +27,9 @@ use std::task::{Context, Poll, Waker, ready};
 use std::vec;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::id::PeerId;
+use smalti_base::schema::Difference;
+use smalti_base::time::WallTime;
 use tokio::sync::Notify;
 
 pub(super) use self::kept::Behind;
@@ -35,12 +38,9 @@ use self::send_queue::SendQueue;
 use self::undelivered::Undelivered;
 use super::capacity::{BYTES_MAX, Capacity, FEW};
 use crate::datum::{Datum, EncodeError};
-use crate::id::PeerId;
 use crate::protocol::streams::Criteria;
 use crate::protocol::streams::producer::SubscriptionId;
 use crate::protocol::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
-use crate::schema::Difference;
-use crate::time::WallTime;
 
 /// What a writer takes at a time, in bytes: it stops at the segment that reaches this.
 pub(super) const BATCH_LEN: usize = 256 * 1_024;

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use smalti_base::mutant;
+use smalti_base::time::WallTime;
 
 use super::kept::{Behind, Kept, SPARE};
 use super::{Fanout, State, Taken};
 use crate::node::metrics;
-use crate::protocol::mutant;
 use crate::protocol::streams::history::History;
 use crate::protocol::streams::producer::SubscriptionId;
 use crate::protocol::streams::{Beginning, Criteria};
-use crate::time::WallTime;
 
 /// Names those behind the queue among the idle writers.
 const fn idle_id(who: Behind) -> SubscriptionId {

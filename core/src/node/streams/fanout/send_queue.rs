@@ -5,6 +5,8 @@ use std::ops::Range;
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::time::WallTime;
+use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::super::capacity::SHORT;
 use super::kept::{Kept, KeptSegment, SPAN};
@@ -12,8 +14,6 @@ use super::undelivered::Undelivered;
 use super::{Cursor, PushError};
 use crate::protocol::streams::producer::SubscriptionId;
 use crate::protocol::streams::segment::{Header, SEGMENT_LEN, Segment, SegmentWriter};
-use crate::time::WallTime;
-use crate::wire::FRAME_HEADER_LEN;
 
 /// Segments are cut from blocks of this many bytes, so that short ones do not take a block each.
 pub(super) const BLOCK_LEN: usize = 4 * SEGMENT_LEN;

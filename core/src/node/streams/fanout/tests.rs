@@ -2,13 +2,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use proptest::prelude::*;
+use smalti_base::wire::FrameBuffer;
 
 use super::send_queue::BLOCK_LEN;
 use super::*;
 use crate::datum::Raw;
 use crate::node::streams::wakes::counted;
 use crate::protocol::streams::segment::{FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment};
-use crate::wire::FrameBuffer;
 
 fn id(n: u64) -> SubscriptionId {
     SubscriptionId(n)
@@ -44,8 +44,8 @@ fn take(fanout: &Fanout, id: SubscriptionId) -> Vec<(u64, Bytes)> {
 fn messages_are_encoded_once_whatever_the_number_of_consumers() {
     struct Counting(Arc<AtomicUsize>);
     impl Datum for Counting {
-        fn schema() -> crate::id::Digest {
-            crate::id::Digest::of("counting", &[])
+        fn schema() -> smalti_base::id::Digest {
+            smalti_base::id::Digest::of("counting", &[])
         }
         fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError> {
             self.0.fetch_add(1, Ordering::Relaxed);
@@ -221,8 +221,8 @@ enum Bomb {
 }
 
 impl Datum for Bomb {
-    fn schema() -> crate::id::Digest {
-        crate::id::Digest::of("bomb", &[])
+    fn schema() -> smalti_base::id::Digest {
+        smalti_base::id::Digest::of("bomb", &[])
     }
     fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
@@ -459,8 +459,8 @@ proptest! {
 fn a_message_is_encoded_once_for_all_criteria_and_never_for_none() {
     struct Counting(Arc<AtomicUsize>, u64);
     impl Datum for Counting {
-        fn schema() -> crate::id::Digest {
-            crate::id::Digest::of("counting", &[])
+        fn schema() -> smalti_base::id::Digest {
+            smalti_base::id::Digest::of("counting", &[])
         }
         fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError> {
             self.0.fetch_add(1, Ordering::Relaxed);

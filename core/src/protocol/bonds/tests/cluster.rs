@@ -1,9 +1,10 @@
 //! Whole networks, step by step.
 
+use smalti_base::time::Duration;
+use smalti_base::wire::CloseCode;
+
 use super::super::*;
 use super::world::{SECOND, World, group};
-use crate::time::Duration;
-use crate::wire::CloseCode;
 
 fn assert_mesh(world: &World, numbers: &[u8]) {
     let size = world.ids.len();

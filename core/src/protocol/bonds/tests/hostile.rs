@@ -3,6 +3,10 @@
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine;
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{CloseCode, Side};
 
 use super::super::line::FRAMES_UNDER_WAY_MAX;
 use super::super::link::IDLE_OFFERS_MAX;
@@ -11,11 +15,7 @@ use super::super::messages::FrameBuilder;
 use super::super::proof::{Ends, ProofKey};
 use super::super::*;
 use super::world::{SECOND, group, key};
-use crate::id::{GroupId, Incarnation, PeerId};
-use crate::protocol::Machine;
 use crate::protocol::keys::WriteAccess;
-use crate::time::{Duration, Instant};
-use crate::wire::{CloseCode, Side};
 
 pub(super) const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 pub(super) const PEER: PeerId = PeerId::from_bytes([9; 32]);

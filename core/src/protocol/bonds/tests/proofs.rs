@@ -1,10 +1,11 @@
 //! Proofs that a machine has made itself, where they prove nothing.
 
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::wire::Side;
+
 use super::super::*;
 use super::hostile::{Case, EXPORTER, LOCAL, NOT_PROVED, PEER, refuse};
 use super::world::group;
-use crate::id::{Incarnation, PeerId};
-use crate::wire::Side;
 
 /// What a machine says when it wants a bond with a peer in group 1.
 fn offer_to(case: &mut Case, peer: PeerId) -> Vec<Item> {
@@ -58,7 +59,7 @@ fn what_was_proved_on_one_connection_is_not_on_the_next() {
 #[cfg(smalti_mutants)]
 #[test]
 fn deliberate_bugs_are_noticed() {
-    use crate::protocol::{Mutant, assert_noticed};
+    use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [(Mutant, fn(Config)); 2] = [
         (Mutant::ProofOfEitherEnd, own_proof_is_refused),
         (

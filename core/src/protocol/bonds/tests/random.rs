@@ -2,9 +2,9 @@
 //! each step.
 
 use proptest::prelude::*;
+use smalti_base::time::Duration;
 
 use super::world::{BY_TICKET, SECOND, World};
-use crate::time::Duration;
 
 #[derive(Clone, Debug)]
 enum Op {

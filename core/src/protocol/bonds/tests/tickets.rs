@@ -1,12 +1,13 @@
 //! A group that asks for tickets.
 
+use smalti_base::id::Incarnation;
+use smalti_base::time::Duration;
+use smalti_base::wire::{CloseCode, Side};
+
 use super::super::*;
 use super::hostile::{Case, EXPORTER, LOCAL, PEER, refuse};
 use super::world::{BY_TICKET, SECOND, World, group, key};
-use crate::id::Incarnation;
 use crate::protocol::keys::WriteAccess;
-use crate::time::Duration;
-use crate::wire::{CloseCode, Side};
 
 #[test]
 fn members_bond_once_both_take_the_other_s_ticket() {
@@ -141,7 +142,7 @@ fn who_knows_the_key_and_has_no_ticket_stays_outside() {
 #[cfg(smalti_mutants)]
 #[test]
 fn deliberate_bugs_are_noticed() {
-    use crate::protocol::{Mutant, assert_noticed};
+    use smalti_base::{Mutant, assert_noticed};
     let noticed_by: [(Mutant, fn(Config)); 1] =
         [(Mutant::TicketNotAsked, is_let_in_by_its_ticket_alone)];
     assert_noticed(&noticed_by, |mutant| Config {

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine;
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{CloseCode, Side};
 
 use super::super::*;
-use crate::id::{GroupId, Incarnation, PeerId};
-use crate::protocol::Machine;
 use crate::protocol::keys::{GroupKey, WriteAccess};
-use crate::time::{Duration, Instant};
-use crate::wire::{CloseCode, Side};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 /// The group that asks for tickets.

@@ -2,17 +2,17 @@
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine;
+use smalti_base::id::{Incarnation, PeerId, Signature};
+use smalti_base::time::Instant;
+use smalti_base::wire::{CloseCode, Side};
 
 use super::super::link::{IDLE_OFFERS_MAX, WRITE_PROOF_WEIGHT};
 use super::super::messages::FrameBuilder;
 use super::super::proof::{Ends, ProofKey, WriteGuard};
 use super::super::*;
 use super::world::{group, key};
-use crate::id::{Incarnation, PeerId, Signature};
-use crate::protocol::Machine;
 use crate::protocol::keys::{WriteAccess, WriteKey};
-use crate::time::Instant;
-use crate::wire::{CloseCode, Side};
 
 const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 const PEER: PeerId = PeerId::from_bytes([9; 32]);

@@ -3,6 +3,8 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use smalti_base::schema::ReadError;
+
 use super::AnyChange;
 use crate::protocol::collections::Reply;
 use crate::protocol::collections::caller::Caller;
@@ -14,7 +16,6 @@ use crate::protocol::collections::history::Noted;
 use crate::protocol::collections::order::Order;
 use crate::protocol::collections::schemas::{Schemas, Written};
 use crate::protocol::consensus::RestoreError;
-use crate::schema::ReadError;
 
 /// The contents of a collection of any kind and any element types.
 ///

@@ -17,6 +17,8 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 use proptest::prelude::*;
 use serde::Serialize;
+use smalti_base::id::Digest;
+use smalti_base::wire;
 
 use self::operations::Written;
 use super::codec::Decoder;
@@ -25,9 +27,7 @@ use super::contents::PutError;
 use super::{
     AnyChange, Collection, Command, History, OutOfBounds, Outcome, Reply, SchemaConflict, Schemas,
 };
-use crate::id::Digest;
 use crate::protocol::consensus::{Index, RestoreError};
-use crate::wire;
 
 /// A machine whose contents are seen as what they are.
 struct Machine<C> {

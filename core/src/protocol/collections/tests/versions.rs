@@ -6,12 +6,12 @@ use std::fmt::Debug;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
+use smalti_base::schema::ReadError;
 
 use super::*;
 use crate::protocol::collections::{
     Batch, Cell, Machine as Any, Map, Once, PriorityQueue, Results, Set, Value, Vec as Items,
 };
-use crate::schema::ReadError;
 
 /// The first version.
 mod first {

@@ -1,11 +1,12 @@
 //! How a node takes leave.
 
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+
 use super::super::context::Context;
 use super::super::io::{Output, RequestError, RequestId};
 use super::super::overlay::views::Change;
 use super::Discovery;
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
 
 /// How long a node that has no neighbour at the moment looks for one to tell that it leaves.
 const ALONE_MAX: Duration = Duration::from_secs(2);

@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+
 use super::super::entry::{EntryVersion, VerifiedEntry};
 use super::super::io::Output;
 use super::super::messages::{Aged, EntryId, LIST_MAX, MESSAGE_BYTES_AIM, Message};
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
 
 /// How long announcements are gathered where a peer only repeats itself: a repetition that the tree has lost
 /// is not missed so soon.

@@ -7,12 +7,13 @@
 
 use std::collections::VecDeque;
 
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::PeerAddr;
+
 use super::super::config::Config;
 use super::super::context::Context;
 use super::super::entry::EntryVersion;
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
-use crate::wire::PeerAddr;
 
 /// The most peers to join through: bootstrap peers, remembered ones, and as many that were dialled by hand.
 const SEEDS_MAX: usize = 192;
@@ -124,7 +125,9 @@ impl Seeds {
                         seed.address.addresses.insert(0, other);
                     }
                 }
-                seed.address.addresses.truncate(crate::wire::ADDRESSES_MAX);
+                seed.address
+                    .addresses
+                    .truncate(smalti_base::wire::ADDRESSES_MAX);
                 if !address.hosts.is_empty() {
                     seed.address.hosts = address.hosts;
                 }
@@ -335,7 +338,7 @@ impl Seed {
                 address.addresses.insert(0, *given);
             }
         }
-        address.addresses.truncate(crate::wire::ADDRESSES_MAX);
+        address.addresses.truncate(smalti_base::wire::ADDRESSES_MAX);
         address.hosts.clone_from(&self.address.hosts);
         address
     }

@@ -8,14 +8,15 @@
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::PeerAddr;
+
 use super::super::config::Config;
 use super::super::context::Context;
 use super::super::io::Output;
 use super::super::messages::{Message, Priority, SHUFFLE_MAX, WALK_MAX};
 use super::seeds::Seeds;
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
-use crate::wire::PeerAddr;
 
 /// The most neighbours.
 pub(crate) const ACTIVE_MAX: usize = 5;

@@ -1,9 +1,10 @@
 //! Wrong clocks: while they are wrong, and once they are set right.
 
+use smalti_base::id::Tag;
+use smalti_base::time::{Duration, WallTime};
+
 use super::super::*;
 use super::harness::{EPOCH, Net};
-use crate::id::Tag;
-use crate::time::{Duration, WallTime};
 
 const SIZE: usize = 6;
 /// Short, so that a run sees what was purged forgotten.

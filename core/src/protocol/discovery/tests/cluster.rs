@@ -1,9 +1,10 @@
 //! What many nodes come to together.
 
+use smalti_base::id::Tag;
+use smalti_base::time::{Duration, Instant, WallTime};
+
 use super::super::*;
 use super::harness::Net;
-use crate::id::Tag;
-use crate::time::{Duration, Instant, WallTime};
 
 fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
@@ -222,7 +223,7 @@ fn halves_without_a_common_bootstrap_peer_remember_whom_they_lost() {
 #[test]
 fn an_inserted_entry_leads_to_contact() {
     let entry = |net: &Net, index| {
-        let network = crate::id::NetworkId::from("test");
+        let network = smalti_base::id::NetworkId::from("test");
         Command::Insert(PeerEntry::new(network, net.address(index)))
     };
     let mut net = Net::new(13, 2);
@@ -335,11 +336,11 @@ fn two_live_nodes_with_one_key_are_reported_and_make_no_storm() {
     }
     net.run(secs(20));
     // The twin of node 1 speaks through entries that are fed to node 2.
-    let key = crate::id::SecretKey::from("node 1");
+    let key = smalti_base::id::SecretKey::from("node 1");
     let mut fed = 0;
     for round in 0..120 {
         let version = net.machine(2).catalog().get(&net.ids[1]).unwrap().version();
-        let mut entry = PeerEntry::new(crate::id::NetworkId::from("test"), net.address(3));
+        let mut entry = PeerEntry::new(smalti_base::id::NetworkId::from("test"), net.address(3));
         entry.id = net.ids[1];
         entry.version = version.next();
         entry.updated_at = net.wall();

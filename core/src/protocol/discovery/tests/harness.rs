@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine;
+use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::super::*;
-use crate::id::{Incarnation, NetworkId, PeerId, SecretKey};
-use crate::protocol::Machine;
-use crate::time::{Duration, Instant, WallTime};
 
 /// Wall time at the start of every simulation, in microseconds.
 pub(super) const EPOCH: u64 = 1_700_000_000_000_000;

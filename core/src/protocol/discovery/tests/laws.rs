@@ -1,6 +1,8 @@
 //! Laws of the catalog, and the rules by which entries are taken in.
 
 use proptest::prelude::*;
+use smalti_base::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey, Tag};
+use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::super::catalog::Catalog;
 use super::super::entry::Content;
@@ -8,8 +10,6 @@ use super::super::io::Refusal;
 use super::super::records::{Merged, Records};
 use super::super::*;
 use super::harness::EPOCH;
-use crate::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey, Tag};
-use crate::time::{Duration, Instant, WallTime};
 
 pub(super) fn key(index: u64) -> SecretKey {
     SecretKey::from(format!("peer {index}").as_str())

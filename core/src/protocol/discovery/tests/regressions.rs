@@ -1,10 +1,11 @@
 //! Defects that were found once, each with what brought it about.
 
+use smalti_base::id::{Incarnation, NetworkId, SecretKey, Tag};
+use smalti_base::time::{Duration, WallTime};
+
 use super::super::*;
 use super::laws::entry;
 use super::single::Single;
-use crate::id::{Incarnation, NetworkId, SecretKey, Tag};
-use crate::time::{Duration, WallTime};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

@@ -1,9 +1,10 @@
 //! Which peers a node looks for, and for how long.
 
+use smalti_base::time::{Duration, Instant};
+
 use super::super::*;
 use super::laws::entry;
 use super::single::{Single, peer};
-use crate::time::{Duration, Instant};
 
 #[test]
 fn bootstrap_peers_are_dialled_again_until_they_are_there() {

@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::Machine;
+use smalti_base::id::{
+    GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag, UniqueId,
+};
+use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::super::*;
 use super::harness::EPOCH;
 use super::laws::{entry, key};
-use crate::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag, UniqueId};
-use crate::protocol::Machine;
 use crate::protocol::tickets::{Mark, Marks};
-use crate::time::{Duration, Instant, WallTime};
 
 pub(super) struct Single {
     pub(super) machine: Discovery,
@@ -398,11 +400,11 @@ fn changes_of_the_own_entry_do_what_they_say() {
         LocalChange::extension(Marks::EXTENSION, marks.to_bytes())
     };
     let stream = StreamInfo {
-        schema: crate::id::Digest::of("x", &[]),
+        schema: smalti_base::id::Digest::of("x", &[]),
     };
     let candidate = GroupInfo { generation: None };
     let member = GroupInfo {
-        generation: Some(crate::id::Digest::of("founding", &[])),
+        generation: Some(smalti_base::id::Digest::of("founding", &[])),
     };
     for change in [
         LocalChange::AddTags(["a", "b"].map(Tag::from).to_vec()),

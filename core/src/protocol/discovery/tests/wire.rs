@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
 
 use super::super::context::Context;
 use super::super::messages::{ListItem, Question};
@@ -12,8 +14,6 @@ use super::super::records::{PEERS_MAX, Records};
 use super::super::sync::{Ended, OUTGOING_MAX, Sessions};
 use super::super::*;
 use super::laws::{entry, key, records};
-use crate::id::PeerId;
-use crate::time::{Duration, Instant};
 
 /// Two catalogs and the session between them.
 struct Pair {
@@ -194,7 +194,7 @@ fn a_session_counts_what_broadcasts_have_missed() {
     let mut pair = Pair::new(&entries(0..4, 0), &entries(0..8, 0));
     pair.records[0].set_wall(
         Instant::ZERO,
-        crate::time::WallTime::from_micros(u64::MAX / 2),
+        smalti_base::time::WallTime::from_micros(u64::MAX / 2),
     );
     let ended = pair.sync();
     // All were made just now, so nothing says that a broadcast was lost.

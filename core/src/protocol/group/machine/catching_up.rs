@@ -1,10 +1,11 @@
 //! Catching up: what is fetched from other members, and from whom.
 
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::{GroupMachine, UNCOMMITTED_MAX};
 use crate::protocol::consensus::{Index, Member, Position, StateMachine};
-use crate::protocol::mutant;
 use crate::protocol::raft::{CatchUp, Gained, Gap};
-use crate::time::Instant;
 
 impl<S: StateMachine> GroupMachine<S> {
     /// The leader's append was taken, or found to lie beyond a gap.

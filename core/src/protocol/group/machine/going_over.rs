@@ -5,17 +5,18 @@
 
 use std::sync::Arc;
 
+use smalti_base::id::Incarnation;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::GroupMachine;
-use crate::id::Incarnation;
 use crate::protocol::consensus::{
     Ancestor, Discarded, Envelope, Event, Generation, Index, Member, Message, Owner, ReadError,
     Recovery, Seal, Snapshot, StateMachine, StopReason, Version,
 };
 use crate::protocol::group::merging::{Destination, Why};
-use crate::protocol::mutant;
 use crate::protocol::raft::{CatchUp, Gained, Gap};
 use crate::protocol::replica::Origin;
-use crate::time::Instant;
 
 /// The state of another generation, on its way.
 pub(in crate::protocol) struct Following {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::time::Instant;
 
 use super::GroupMachine;
 use crate::protocol::consensus::{
@@ -11,7 +12,6 @@ use crate::protocol::consensus::{
 };
 use crate::protocol::group::regaining::Regained;
 use crate::protocol::raft::fetch;
-use crate::time::Instant;
 
 /// Nothing is added to a message that has so many bytes.
 const MESSAGE_BYTES: usize = 256 << 10;

@@ -1,14 +1,15 @@
 //! The way of a message: to the rules about generations, or to those of the generation that it names.
 
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::{Asker, GroupMachine};
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     Batch, Envelope, Index, Member, Merge, Message, Output, Owner, Payload, StateMachine, TERM_MAX,
     Weight, access,
 };
-use crate::protocol::mutant;
 use crate::protocol::raft::{Reader, fetch};
-use crate::time::Instant;
 
 impl<S: StateMachine> GroupMachine<S> {
     pub(super) fn message(&mut self, now: Instant, by: PeerId, envelope: Envelope) {

@@ -1,11 +1,12 @@
 //! Recovering from a lost majority: the member with the best log forms a generation that continues the present one.
 
+use smalti_base::time::Instant;
+
 use super::GroupMachine;
 use crate::protocol::consensus::{
     Ancestor, Charter, Index, Owner, Position, StateMachine, StopReason, Term,
 };
 use crate::protocol::group::state::Decision;
-use crate::time::Instant;
 
 impl<S: StateMachine> GroupMachine<S> {
     /// Does what is due of recovering, at the end of what was handled in this turn.

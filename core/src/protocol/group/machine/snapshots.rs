@@ -1,9 +1,10 @@
 //! Snapshots: one put in place of the state, those of our own, and the log that they cover.
 
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
 use super::GroupMachine;
 use crate::protocol::consensus::{Entry, Event, Snapshot, StateMachine, StopReason};
-use crate::protocol::mutant;
-use crate::time::Instant;
 
 impl<S: StateMachine> GroupMachine<S> {
     /// Puts a snapshot in place of the state and of the log below it.

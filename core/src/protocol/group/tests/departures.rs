@@ -1,11 +1,11 @@
 //! All ways in which two nodes of a group go, one after the other or at once: those that stay go on, and lose nothing.
 
 use bytes::Bytes;
+use smalti_base::time::Duration;
 
 use super::smoke::{Cluster, peer};
 use crate::protocol::consensus::*;
 use crate::testing::without_decider;
-use crate::time::Duration;
 
 /// How long a node that leaves may take until the others can go on without it.
 const WINDOW: Duration = Duration::from_secs(15);

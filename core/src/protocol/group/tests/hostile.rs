@@ -1,12 +1,13 @@
 //! What a member says that keeps to no rule is refused, and nobody panics over it.
 
+use smalti_base::Machine;
+use smalti_base::id::{Digest, Incarnation, PeerId};
+use smalti_base::time::Instant;
+
 use super::super::GroupMachine;
 use super::{hello, machine};
-use crate::id::{Digest, Incarnation, PeerId};
-use crate::protocol::Machine;
 use crate::protocol::consensus::*;
 use crate::protocol::replica::testing::List;
-use crate::time::Instant;
 
 const HOSTILE: PeerId = PeerId::from_bytes([2; 32]);
 

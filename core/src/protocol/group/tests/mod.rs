@@ -7,13 +7,13 @@ mod smoke;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::GroupMachine;
-use crate::id::{GroupId, PeerId};
 use crate::protocol::consensus::*;
 use crate::protocol::replica::testing::List;
 use crate::testing::without_decider;
-use crate::time::{Duration, Instant};
 
 /// A member that has nothing yet.
 pub(in crate::protocol) fn machine() -> GroupMachine<List> {

@@ -1,15 +1,15 @@
 //! Of a member that may only read nothing is heard but what concerns it alone.
 
 use bytes::Bytes;
+use smalti_base::Machine;
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::super::GroupMachine;
 use super::{hello, machine};
-use crate::id::{Digest, GroupId, Incarnation, PeerId};
-use crate::protocol::Machine;
 use crate::protocol::consensus::{access, *};
 use crate::protocol::replica::testing::List;
 use crate::testing::without_decider;
-use crate::time::{Duration, Instant};
 
 const READER: PeerId = PeerId::from_bytes([2; 32]);
 const WRITER: PeerId = PeerId::from_bytes([3; 32]);

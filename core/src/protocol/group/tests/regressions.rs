@@ -1,12 +1,12 @@
 //! What the campaign has found.
 
 use bytes::Bytes;
+use smalti_base::Machine;
+use smalti_base::time::Duration;
 
 use super::smoke::{Cluster, peer};
-use crate::protocol::Machine;
 use crate::protocol::consensus::*;
 use crate::testing::without_decider;
-use crate::time::Duration;
 
 fn execute(cluster: &mut Cluster, n: usize, call: u64) {
     let command = Bytes::from(call.to_string());

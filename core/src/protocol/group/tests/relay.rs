@@ -1,14 +1,14 @@
 //! Members that do not reach the leader go on by one that does, and nothing else is passed on.
 
 use bytes::Bytes;
+use smalti_base::Machine;
+use smalti_base::id::{Digest, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::smoke::{Cluster, peer};
 use super::{hello, machine};
-use crate::id::{Digest, Incarnation, PeerId};
-use crate::protocol::Machine;
 use crate::protocol::consensus::*;
 use crate::testing::without_decider;
-use crate::time::{Duration, Instant};
 
 /// Pairs that are not connected, by their places.
 type Cuts = &'static [(usize, usize)];

@@ -3,13 +3,13 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
+use smalti_base::Machine;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::super::GroupMachine;
-use crate::id::{GroupId, PeerId};
-use crate::protocol::Machine;
 use crate::protocol::consensus::*;
 use crate::testing::{List, without_decider};
-use crate::time::{Duration, Instant};
 
 pub(in crate::protocol) struct Cluster {
     pub(in crate::protocol) now: Instant,

@@ -18,17 +18,17 @@ mod tests;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
 
 use self::pieces::Pieces;
 pub(in crate::protocol) use self::serve::{LogView, fetch};
 pub(in crate::protocol) use self::shelf::SnapshotShelf;
 use self::sources::{Asked, Pick, REQUESTS_MAX, Sources};
 use self::transfer::{Step, Transfer};
-use crate::id::PeerId;
 use crate::protocol::consensus::{
     Config, Entry, Generation, Index, Manifest, Member, Message, Payload, Position, Snapshot, Term,
 };
-use crate::time::Instant;
 
 /// What a catch-up has to know from the start.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use crate::id::PeerId;
+use smalti_base::id::PeerId;
+
 use crate::protocol::consensus::{Entry, Index, Term};
 
 /// So many pieces are asked for, or held until those before them have come.

@@ -1,7 +1,8 @@
 //! Answers those who catch up, from the log.
 
+use smalti_base::mutant;
+
 use crate::protocol::consensus::{Config, Entry, Index, Message};
-use crate::protocol::mutant;
 
 /// No entry is added to a reply that has so many bytes.
 const REPLY_BYTES: usize = 256 << 10;

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+
 use super::pieces::PIECES_MAX;
-use crate::id::PeerId;
 use crate::protocol::consensus::{Config, Index, Message, Position, Snapshot};
-use crate::time::{Duration, Instant};
 
 /// Entries of so many bytes are kept for those who fetch a snapshot, or of as many as it has itself if that is
 /// more: what is written while it is fetched grows with the time that it takes.

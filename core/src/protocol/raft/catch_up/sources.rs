@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::id::PeerId;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+
 use crate::protocol::consensus::{Config, Index, Member, Position};
-use crate::time::{Duration, Instant};
 
 /// So many requests for entries may be with one source at a time.
 pub(in crate::protocol) const REQUESTS_MAX: usize = 2;

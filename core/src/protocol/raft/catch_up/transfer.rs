@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::time::Instant;
 
 use super::sources::{Asked, CHUNK_REQUESTS_MAX, Pick, Sources};
-use crate::id::{Digest, PeerId};
 use crate::protocol::consensus::{
     Generation, Index, Manifest, Position, Snapshot, VOTERS_MAX, chunk_digest,
 };
-use crate::time::Instant;
 
 /// The most chunks of a snapshot.
 pub(in crate::protocol) const CHUNKS_MAX: usize = 65_536;

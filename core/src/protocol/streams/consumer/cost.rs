@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::time::Duration;
+use smalti_base::time::Duration;
 
 /// A round-trip time counts as lower only where it is lower by this part of itself,
 const RTT_MARGIN_PART: u32 = 4;

@@ -35,16 +35,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub use cost::{Cost, Part};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::mutant;
+use smalti_base::schema::Difference;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::CloseCode;
 
 use super::history::Start;
 use super::{Backoff, Beginning, Place, Refusal};
-use crate::id::{Digest, PeerId};
-use crate::protocol;
 use crate::protocol::discovery::EntryVersion;
-use crate::protocol::mutant;
-use crate::schema::Difference;
-use crate::time::{Duration, Instant};
-use crate::wire::CloseCode;
 
 /// The most producers whose place in the sequence is kept after they are gone.
 const SEEN_MAX: usize = 4_096;
@@ -66,7 +65,7 @@ pub struct Config {
     pub state: Option<Digest>,
     /// The rule that it breaks.
     #[cfg(smalti_mutants)]
-    pub mutant: Option<protocol::Mutant>,
+    pub mutant: Option<smalti_base::Mutant>,
 }
 
 /// A peer that produces the stream, as the catalog has it.
@@ -836,7 +835,7 @@ impl Link {
     }
 }
 
-impl protocol::Machine for Machine {
+impl smalti_base::Machine for Machine {
     type Input = Input;
     type Output = Output;
 

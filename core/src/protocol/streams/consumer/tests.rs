@@ -1,12 +1,12 @@
 mod random;
 
-use protocol::Machine as _;
 use rand::SeedableRng;
+use smalti_base::Machine as _;
+use smalti_base::time::Duration;
 
 use super::*;
 use crate::protocol::streams::ProducerInstance;
 use crate::protocol::streams::history::Position;
-use crate::time::Duration;
 
 const LIFE: ProducerInstance = ProducerInstance::from_bytes([2; 32]);
 
@@ -278,12 +278,12 @@ fn what_was_received_is_not_asked_for_again(config: Config) {
 #[cfg(smalti_mutants)]
 #[test]
 fn deliberate_bugs_are_noticed() {
-    use protocol::Mutant;
+    use smalti_base::Mutant;
     let noticed_by: [(Mutant, fn(Config)); 1] = [(
         Mutant::ReceivedAskedForAgain,
         what_was_received_is_not_asked_for_again,
     )];
-    protocol::assert_noticed(&noticed_by, |mutant| Config {
+    smalti_base::assert_noticed(&noticed_by, |mutant| Config {
         mutant: Some(mutant),
         ..Config::default()
     });

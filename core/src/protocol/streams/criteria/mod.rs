@@ -114,7 +114,7 @@ impl Criteria {
     /// [`CriteriaError`] where it is too large.
     pub fn check(&self) -> Result<(), CriteriaError> {
         check(&self.steps)?;
-        match crate::wire::encode(self) {
+        match smalti_base::wire::encode(self) {
             Ok(encoded) if encoded.len() <= CRITERIA_LEN_MAX => Ok(()),
             Ok(encoded) => Err(CriteriaError::TooLong(encoded.len())),
             Err(_) => Err(CriteriaError::Malformed),

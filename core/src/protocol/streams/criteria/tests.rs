@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use smalti_base::wire;
 
 use super::*;
-use crate::wire;
 
 #[derive(Serialize)]
 struct Price(u64);

@@ -4,12 +4,12 @@ mod swarm;
 mod world;
 
 use bytes::Bytes;
+use smalti_base::time::Duration;
 
 use self::world::{Faults, Lie, Source, World, at, config, entry, member, millis, peer, truth};
 use super::sources::{Asked, REQUESTS_MAX, Sources};
 use super::{CatchUp, Gained, Gap};
 use crate::protocol::consensus::{Config, Entry, Index, Message, Payload, Term};
-use crate::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(600);
 
@@ -225,7 +225,7 @@ fn a_source_in_another_incarnation_is_another_source() {
     assert!(!world.run(LIMIT));
     assert!(world.catch_up.has_sources());
     if let Some(source) = world.sources.get_mut(&peer(1)) {
-        source.member.incarnation = crate::id::Incarnation::from_bytes([100; 16]);
+        source.member.incarnation = smalti_base::id::Incarnation::from_bytes([100; 16]);
         source.faults.lie = None;
     }
     world.bonds_changed();

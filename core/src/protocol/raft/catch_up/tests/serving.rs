@@ -1,9 +1,10 @@
 use std::sync::Arc;
 
+use smalti_base::time::Instant;
+
 use super::world::{Source, at, config, entry, peer, snapshot, truth};
 use crate::protocol::consensus::{Entry, Index, Message};
 use crate::protocol::raft::catch_up::{LogView, SnapshotShelf, fetch};
-use crate::time::Instant;
 
 fn shelf() -> SnapshotShelf {
     SnapshotShelf::new(&config())
@@ -63,7 +64,7 @@ fn only_what_is_committed_is_served() {
 #[test]
 fn a_mutant_serves_what_is_not_committed() {
     let config = crate::protocol::consensus::Config {
-        mutant: Some(crate::protocol::Mutant::UncommittedServed),
+        mutant: Some(smalti_base::Mutant::UncommittedServed),
         ..config()
     };
     let source = Source::new(1, &truth(100), 1, 90);

@@ -2,13 +2,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::time::Duration;
 
 use super::LIMIT;
 use super::world::{Faults, Lie, Source, World, at, entry, millis, peer, snapshot, truth};
 use crate::protocol::consensus::{Config, Generation, Index, Message, chunk_digest};
 use crate::protocol::raft::catch_up::SnapshotShelf;
 use crate::protocol::raft::catch_up::transfer::{CHUNK_LEN_MAX, CHUNKS_MAX};
-use crate::time::Duration;
 
 const CHUNKS: u32 = 24;
 

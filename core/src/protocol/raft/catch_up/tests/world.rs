@@ -7,15 +7,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
 
 use super::super::pieces::PIECES_MAX;
 use super::super::{CatchUp, Gained, Gap, LogView, SnapshotShelf, fetch};
-use crate::id::{GroupId, Incarnation, PeerId};
 use crate::protocol::consensus::{
     Batch, Charter, CommandsBuilder, Config, Configuration, Entry, Generation, Index, Manifest,
     Member, Message, Payload, Rules, Sequence, SessionId, Snapshot, Term, chunk_digest,
 };
-use crate::time::{Duration, Instant};
 
 pub(in crate::protocol) const FETCHER: PeerId = PeerId::from_bytes([255; 32]);
 

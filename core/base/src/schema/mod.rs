@@ -66,15 +66,14 @@ mod tracer;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use common::common;
-pub(crate) use compare::difference;
-pub(crate) use copy::{Copier, CopyError};
+pub use common::common;
+pub use compare::difference;
+pub use copy::{Copier, CopyError};
 pub use difference::{Difference, ReadError};
 pub use filled::Field;
 pub use fit::{Fit, fit};
-pub use known::{TypeInfo, encode_into, filled};
-pub(crate) use known::{encode_exactly, encode_readable, is_same};
-pub(crate) use lost::lost;
+pub use known::{TypeInfo, encode_exactly, encode_into, encode_readable, filled, is_same};
+pub use lost::lost;
 pub use recast::recast;
 pub use resolve::decode_as;
 pub use shape::{Name, SCHEMA_LEN_MAX, Schema};

@@ -38,7 +38,7 @@ impl Chunks {
     }
 
     /// Reads the bytes, and leaves them where they are.
-    pub(crate) fn peek(&self) -> impl Buf {
+    pub fn peek(&self) -> impl Buf {
         Peek {
             first: &self.first,
             later: self.later.iter(),
@@ -47,7 +47,7 @@ impl Chunks {
     }
 
     /// All bytes in one piece: a copy, where they are in several.
-    pub(crate) fn into_bytes(mut self) -> Bytes {
+    pub fn into_bytes(mut self) -> Bytes {
         self.copy_to_bytes(self.remaining())
     }
 

@@ -6,7 +6,7 @@ use super::difference::{Difference, ReadError, Step, Trouble};
 use super::shape::{Body, Name, Schema, Shape};
 
 /// The first place in which two schemas differ. `what` names a value of a type that has no name.
-pub(crate) fn difference(there: &Schema, here: &Schema, what: &str) -> Difference {
+pub fn difference(there: &Schema, here: &Schema, what: &str) -> Difference {
     let mut comparison = Comparison {
         there,
         here,

@@ -38,14 +38,14 @@ pub fn decode_bounded<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeErro
 
 /// Values one after the other. The bounds are those of all of them together.
 #[derive(Debug)]
-pub(crate) struct Values<'a> {
+pub struct Values<'a> {
     rest: &'a [u8],
     bounds: Bounds,
 }
 
 impl<'a> Values<'a> {
     /// Those that `bytes` encode.
-    pub(crate) const fn new(bytes: &'a [u8]) -> Self {
+    pub const fn new(bytes: &'a [u8]) -> Self {
         Self {
             rest: bytes,
             bounds: Bounds {
@@ -58,7 +58,7 @@ impl<'a> Values<'a> {
 
     /// Those that `bytes` encode, which come of values within the bounds, and may be a little
     /// beyond them.
-    pub(crate) const fn trusted(bytes: &'a [u8]) -> Self {
+    pub const fn trusted(bytes: &'a [u8]) -> Self {
         Self {
             rest: bytes,
             bounds: Bounds {
@@ -70,12 +70,12 @@ impl<'a> Values<'a> {
     }
 
     /// The bytes that are left.
-    pub(crate) const fn rest(&self) -> &'a [u8] {
+    pub const fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
     /// Whether no bytes are left.
-    pub(crate) const fn is_empty(&self) -> bool {
+    pub const fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
@@ -83,7 +83,7 @@ impl<'a> Values<'a> {
     ///
     /// # Errors
     /// Where there are some.
-    pub(crate) const fn end(&self) -> Result<(), DecodeError> {
+    pub const fn end(&self) -> Result<(), DecodeError> {
         match self.rest.len() {
             0 => Ok(()),
             len => Err(DecodeError::TrailingBytes(len)),
@@ -94,7 +94,7 @@ impl<'a> Values<'a> {
     ///
     /// # Errors
     /// Where the next bytes are none. They stay.
-    pub(crate) fn next<T: DeserializeOwned>(&mut self) -> Result<T, DecodeError> {
+    pub fn next<T: DeserializeOwned>(&mut self) -> Result<T, DecodeError> {
         self.next_inside(0)
     }
 
@@ -103,10 +103,7 @@ impl<'a> Values<'a> {
     ///
     /// # Errors
     /// Where the next bytes are none. They stay.
-    pub(crate) fn next_inside<T: DeserializeOwned>(
-        &mut self,
-        depth: u32,
-    ) -> Result<T, DecodeError> {
+    pub fn next_inside<T: DeserializeOwned>(&mut self, depth: u32) -> Result<T, DecodeError> {
         self.next_by(PhantomData, depth)
     }
 
@@ -139,7 +136,7 @@ impl<'a> Values<'a> {
     ///
     /// # Errors
     /// Where there are too many.
-    pub(crate) fn count(&self) -> Result<(), DecodeError> {
+    pub fn count(&self) -> Result<(), DecodeError> {
         let counted: Result<(), postcard::Error> = self.bounds.count();
         counted.map_err(|_| DecodeError::Unbounded)
     }

@@ -17,8 +17,8 @@ use crate::time::Instant;
 /// second until it is told that the first is done.
 ///
 /// ```
-/// use smalti_core::protocol::Machine;
-/// use smalti_core::time::{Duration, Instant};
+/// use smalti_base::Machine;
+/// use smalti_base::time::{Duration, Instant};
 ///
 /// /// Answers every ping, and says so when there was none for a second.
 /// struct Echo { deadline: Instant, output: Option<&'static str> }

@@ -10,7 +10,7 @@ pub struct ParseIdError {
 }
 
 /// The 32 bytes that 64 hex digits stand for; `None` for any other text.
-pub(crate) const fn decode(text: &[u8]) -> Option<[u8; 32]> {
+pub const fn decode(text: &[u8]) -> Option<[u8; 32]> {
     if text.len() != 64 {
         return None;
     }
@@ -36,7 +36,7 @@ const fn digit(c: u8) -> Option<u8> {
 }
 
 /// The text of `bytes`, lower case.
-pub(crate) fn encode(bytes: &[u8]) -> String {
+pub fn encode(bytes: &[u8]) -> String {
     use std::fmt::Write;
     bytes
         .iter()
@@ -47,8 +47,19 @@ pub(crate) fn encode(bytes: &[u8]) -> String {
         })
 }
 
+impl ParseIdError {
+    /// Creates the error for `text`, which is not a valid value of the kind that `what` names.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(what: &'static str, text: &str) -> Self {
+        let chars = text.chars().count();
+        Self { what, chars }
+    }
+}
+
 /// `Display`, `Debug`, `FromStr`, `short()` and serde of a type with `as_bytes` and `from_bytes`: hex in
 /// text formats, raw bytes in binary ones.
+#[macro_export]
 macro_rules! text_and_serde {
     (impl [$($generic:ident)?] for $type:ty, $what:literal) => {
         impl $(<$generic>)? $type {
@@ -76,7 +87,7 @@ macro_rules! text_and_serde {
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 $crate::id::hex::decode(text.as_bytes()).map(Self::from_bytes).ok_or(
-                    $crate::id::ParseIdError { what: $what, chars: text.chars().count() },
+                    $crate::id::ParseIdError::new($what, text),
                 )
             }
         }
@@ -103,5 +114,3 @@ macro_rules! text_and_serde {
         }
     };
 }
-
-pub(crate) use text_and_serde;

@@ -1,10 +1,11 @@
 //! Deliberate bugs, and the one place where a rule asks whether it is broken.
 
 /// Whether whoever has this configuration breaks the rule of this [`Mutant`]. Never, and at no cost, in a normal build.
+#[macro_export]
 macro_rules! mutant {
     ($config:expr, $rule:ident) => {{
         #[cfg(smalti_mutants)]
-        let breaks = $config.mutant == Some($crate::protocol::Mutant::$rule);
+        let breaks = $config.mutant == Some($crate::Mutant::$rule);
         #[cfg(not(smalti_mutants))]
         let breaks = {
             let _ = &$config;
@@ -13,7 +14,6 @@ macro_rules! mutant {
         breaks
     }};
 }
-pub(crate) use mutant;
 
 /// A deliberate bug, for the campaign and for tests to find: it shows that they would notice the loss of the
 /// rule that the bug breaks. Compiled under `--cfg smalti_mutants` alone.
@@ -439,23 +439,9 @@ impl Mutant {
     ];
 }
 
-/// `peers` in the order of a default-hashed set, where that rule is broken.
-#[cfg(smalti_mutants)]
-#[allow(clippy::disallowed_types)]
-pub(crate) fn in_any_order(
-    config: &crate::protocol::consensus::Config,
-    peers: Vec<crate::PeerId>,
-) -> Vec<crate::PeerId> {
-    if !mutant!(config, DefaultHashedOrder) {
-        return peers;
-    }
-    let set: std::collections::HashSet<_> = peers.into_iter().collect();
-    set.into_iter().collect()
-}
-
 /// Asserts that each test fails where its rule is broken; `breaking` makes what it is run with.
-#[cfg(all(test, smalti_mutants))]
-pub(crate) fn assert_noticed<C>(noticed_by: &[(Mutant, fn(C))], breaking: impl Fn(Mutant) -> C) {
+#[cfg(smalti_mutants)]
+pub fn assert_noticed<C>(noticed_by: &[(Mutant, fn(C))], breaking: impl Fn(Mutant) -> C) {
     for (mutant, test) in noticed_by {
         let config = breaking(*mutant);
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(config)));

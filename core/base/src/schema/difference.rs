@@ -28,7 +28,7 @@ pub struct Difference {
 impl Difference {
     /// Types that have no names, told apart by the digests of their schemas.
     #[must_use]
-    pub(crate) fn of_digests(there: Digest, here: Digest) -> Self {
+    pub fn of_digests(there: Digest, here: Digest) -> Self {
         let schema = |digest: Digest| format!("schema {}", digest.short());
         Self {
             path: "value".to_owned(),
@@ -49,7 +49,7 @@ impl Difference {
     }
 
     /// The same without endless texts, which may have come from another node.
-    pub(crate) fn shortened(mut self) -> Self {
+    pub fn shortened(mut self) -> Self {
         for text in [&mut self.path, &mut self.there, &mut self.here] {
             let end = (0..=TEXT_LEN_MAX.min(text.len())).rfind(|&i| text.is_char_boundary(i));
             text.truncate(end.unwrap_or(0));
@@ -60,7 +60,6 @@ impl Difference {
 
 /// Data that another type has written cannot be read as a value of this one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ReadError {
     /// The types do not match, for this value at least.
     #[error(transparent)]

@@ -21,7 +21,7 @@ const EMPTY_PARTS_MAX: usize = 1 << 22;
 
 /// Why a value cannot be copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum CopyError {
+pub enum CopyError {
     /// The bytes are no value of this schema.
     Malformed(DecodeError),
     /// The schema does not say enough to tell.
@@ -30,12 +30,13 @@ pub(crate) enum CopyError {
 
 /// Copies values that follow each other.
 #[derive(Debug)]
-pub(crate) struct Copier {
+pub struct Copier {
     empty_parts: usize,
 }
 
 impl Copier {
-    pub(crate) const fn new() -> Self {
+    /// Creates a copier with the full budget of empty parts.
+    pub const fn new() -> Self {
         Self {
             empty_parts: EMPTY_PARTS_MAX,
         }
@@ -46,7 +47,7 @@ impl Copier {
     ///
     /// # Errors
     /// [`CopyError`]. `to` then ends with a part of it.
-    pub(crate) fn copy(
+    pub fn copy(
         &mut self,
         values: &mut Values<'_>,
         depth: u32,

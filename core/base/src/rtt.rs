@@ -4,14 +4,14 @@ use crate::time::Duration;
 
 /// A round-trip time, smoothed after RFC 6298, section 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Estimate {
+pub struct Estimate {
     smoothed: Duration,
     variation: Duration,
 }
 
 impl Estimate {
     /// The estimate after one sample.
-    pub(super) fn new(sample: Duration) -> Self {
+    pub fn new(sample: Duration) -> Self {
         Self {
             smoothed: sample,
             variation: sample / 2,
@@ -19,14 +19,14 @@ impl Estimate {
     }
 
     /// Takes in another sample.
-    pub(super) fn update(&mut self, sample: Duration) {
+    pub fn update(&mut self, sample: Duration) {
         let deviation = self.smoothed.abs_diff(sample);
         self.variation = (self.variation * 3 + deviation) / 4;
         self.smoothed = (self.smoothed * 7 + sample) / 8;
     }
 
     /// The smoothed time.
-    pub(super) const fn smoothed(self) -> Duration {
+    pub const fn smoothed(self) -> Duration {
         self.smoothed
     }
 }

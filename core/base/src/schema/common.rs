@@ -9,7 +9,7 @@ use super::shape::{Body, Schema, Shape, Type};
 /// The schema without the fields that `other` does not have and that its own type fills, which are `filled`. The same where there are none.
 ///
 /// A value that is written by it has all that a type of the schema needs.
-pub(crate) fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {
+pub fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {
     let mut common = Common {
         schema,
         filled,

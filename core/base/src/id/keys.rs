@@ -62,7 +62,7 @@ impl PeerId {
     }
 }
 
-hex::text_and_serde!(impl [] for PeerId, "peer id");
+crate::text_and_serde!(impl [] for PeerId, "peer id");
 
 /// The signature is not that of the peer over the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -7,7 +7,7 @@ use super::source::Source;
 
 /// The first place where two values of the same schema are not the same: one that went to a type of another schema, and what came
 /// back. `None` where they are equal.
-pub(crate) fn lost(schema: &Schema, sent: &[u8], back: &[u8]) -> Option<Difference> {
+pub fn lost(schema: &Schema, sent: &[u8], back: &[u8]) -> Option<Difference> {
     let mut pair = Pair {
         sent: Source::new(sent, schema),
         back: Source::new(back, schema),

@@ -176,7 +176,7 @@ impl NetworkSecret {
     }
 
     /// A value for `purpose` that tells nothing of the secret, nor of the value for any other purpose.
-    pub(crate) fn derive(&self, purpose: &str) -> [u8; 32] {
+    pub fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.0)
     }
 

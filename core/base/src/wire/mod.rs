@@ -16,12 +16,12 @@ mod host_addr;
 mod peer_addr;
 
 pub use alpn::{Alpn, Side};
-pub(crate) use bounded::Values;
-pub use bounded::{DEPTH_MAX, FREE_ELEMENTS, decode_bounded};
+pub use bounded::{DEPTH_MAX, FREE_ELEMENTS, Values, decode_bounded};
 pub use chunks::Chunks;
 pub use close::CloseCode;
-pub(crate) use codec::is_encoded_as;
-pub use codec::{DecodeError, EncodeError, decode, encode, encode_into, encoded_len};
+pub use codec::{
+    DecodeError, EncodeError, decode, encode, encode_into, encoded_len, is_encoded_as,
+};
 pub use frame::{
     FRAME_HEADER_LEN, FrameBuffer, FrameError, append_frame, append_header, encode_frame,
 };

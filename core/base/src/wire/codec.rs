@@ -111,7 +111,7 @@ pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, EncodeErro
 }
 
 /// Whether the encoding of `value` is `bytes`. Nothing is allocated, and the first byte that differs is the end.
-pub(crate) fn is_encoded_as<T: Serialize + ?Sized>(value: &T, bytes: &[u8]) -> bool {
+pub fn is_encoded_as<T: Serialize + ?Sized>(value: &T, bytes: &[u8]) -> bool {
     postcard::serialize_with_flavor(value, Comparer(bytes)) == Ok(true)
 }
 

@@ -5,15 +5,16 @@ use crate::wire::Side;
 
 /// What decides between two connections, or two links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
-    pub(crate) incarnation: Incarnation,
+pub struct Candidate {
+    /// The incarnation of the peer.
+    pub incarnation: Incarnation,
     /// This node's end of it.
-    pub(crate) side: Side,
+    pub side: Side,
 }
 
 /// What becomes of the connection in use when another one of the same peer and protocol is there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// The new one is used. The old one takes no new streams and closes when its own have ended.
     RetireOld,
     /// The old one stays in use. The new one takes no new streams and closes when its own have ended.
@@ -27,7 +28,7 @@ pub(crate) enum Verdict {
 /// - Another incarnation: the peer has restarted, and the old connection leads nowhere.
 /// - The same dialer twice: it would not have dialled again if it still had the first.
 /// - Crossing dials: the one dialled by the smaller peer id stays.
-pub(crate) fn decide(us: PeerId, peer: PeerId, old: Candidate, new: Candidate) -> Verdict {
+pub fn decide(us: PeerId, peer: PeerId, old: Candidate, new: Candidate) -> Verdict {
     if old.incarnation != new.incarnation {
         return Verdict::CloseOld;
     }

@@ -5,7 +5,7 @@
 //! the hash, so ids of two kinds never mix. A node is named by its public key, [`PeerId`].
 
 mod const_blake3;
-pub(crate) mod hex;
+pub mod hex;
 mod incarnation;
 mod keys;
 mod names;
@@ -61,7 +61,7 @@ impl Digest {
     }
 }
 
-hex::text_and_serde!(impl [] for Digest, "digest");
+crate::text_and_serde!(impl [] for Digest, "digest");
 
 /// What an [`Id`] names. Sealed: the kinds are [`kind`]'s.
 pub trait Kind: kind::Sealed + 'static {
@@ -110,8 +110,8 @@ pub mod kind {
 /// exactly 64 hex digits are decoded, anything else is hashed.
 ///
 /// ```
-/// use smalti_core::id::{NetworkId, StreamId};
-/// use smalti_core::unique_id;
+/// use smalti_base::id::{NetworkId, StreamId};
+/// use smalti_base::unique_id;
 ///
 /// const ORDERS: StreamId = unique_id!("orders");
 /// assert_eq!(ORDERS, StreamId::from("orders"));
@@ -318,12 +318,13 @@ impl<K> From<Digest> for Id<K> {
     }
 }
 
-hex::text_and_serde!(impl [K] for Id<K>, "id");
+crate::text_and_serde!(impl [K] for Id<K>, "id");
 
 /// The [`Id`] of a name, computed at compile time; its kind follows from where it is used.
 ///
 /// ```
-/// use smalti_core::{id::StoreId, unique_id};
+/// use smalti_base::id::StoreId;
+/// use smalti_base::unique_id;
 /// const PRICES: StoreId = unique_id!("prices");
 /// ```
 #[macro_export]

@@ -89,9 +89,10 @@ pub fn filled<T: Serialize + DeserializeOwned + 'static>() -> &'static [Field] {
 /// What others have to know of a type to write for it.
 #[derive(Clone, Copy, Debug)]
 pub struct TypeInfo {
-    pub(crate) schema: &'static Schema,
+    /// The schema of the type.
+    pub schema: &'static Schema,
     /// Gives the fields that it fills.
-    pub(crate) filled: fn() -> &'static [Field],
+    pub filled: fn() -> &'static [Field],
 }
 
 impl TypeInfo {
@@ -181,7 +182,7 @@ pub fn encode_into<T: Serialize + DeserializeOwned + 'static>(
 /// # Errors
 /// As [`encode_into`].
 #[inline]
-pub(crate) fn encode_readable<T: Serialize + DeserializeOwned + 'static>(
+pub fn encode_readable<T: Serialize + DeserializeOwned + 'static>(
     value: &T,
     out: &mut BytesMut,
 ) -> Result<(), EncodeError> {
@@ -199,7 +200,7 @@ pub(crate) fn encode_readable<T: Serialize + DeserializeOwned + 'static>(
 ///
 /// # Errors
 /// As [`encode_into`].
-pub(crate) fn encode_exactly<T: Serialize + DeserializeOwned + 'static>(
+pub fn encode_exactly<T: Serialize + DeserializeOwned + 'static>(
     value: &T,
     out: &mut BytesMut,
 ) -> Result<(), EncodeError> {
@@ -271,7 +272,7 @@ fn read_back<T: Serialize + DeserializeOwned>(
 
 /// Whether two encodings of one type are of the same value, where one has come of the other. The entries of a map that hashes may
 /// have changed their places.
-pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
+pub fn is_same(one: &[u8], other: &[u8]) -> bool {
     let sorted = |bytes: &[u8]| {
         let mut bytes = bytes.to_vec();
         bytes.sort_unstable();

@@ -1,0 +1,18 @@
+//! Types that all of Smalti's protocol crates share: identifiers, time, the wire format, message
+//! schemas, and the [`Machine`] trait that every sans-IO state machine implements.
+//!
+//! This is an internal crate. Applications depend on `smalti`.
+
+pub mod backoff;
+pub mod crossing;
+pub mod id;
+mod machine;
+mod mutants;
+pub mod rtt;
+pub mod schema;
+pub mod time;
+pub mod wire;
+
+pub use machine::Machine;
+#[cfg(smalti_mutants)]
+pub use mutants::{Mutant, assert_noticed};
