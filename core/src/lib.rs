@@ -40,12 +40,13 @@ pub use node::groups::Consistency::{self, Strong, Weak};
 pub use node::groups::Group;
 pub use node::streams::{Consumer, Producer};
 pub use node::{Network, NetworkBuilder};
-pub use protocol::keys::GroupKey;
-pub use protocol::streams::Criteria;
 pub use smalti_base::id::{
     Digest, FunctionId, GroupId, NetworkId, PeerId, SecretKey, StoreId, StreamId, Tag, UniqueId,
 };
 pub use smalti_base::{id, tag, time, unique_id};
+
+pub use crate::protocol::keys::GroupKey;
+pub use crate::protocol::streams::Criteria;
 
 /// The node: entry point, identity, links.
 pub mod network {
@@ -60,13 +61,13 @@ pub mod network {
 /// The other nodes of the network, and what they offer.
 pub mod discovery {
     pub use smalti_base::wire::{HostAddr, PeerAddr};
-
-    pub use crate::node::discovery::{CatalogWatch, Discovery, Error, Events, EventsLagged};
-    pub use crate::protocol::discovery::{
+    pub use smalti_discovery::{
         BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryVersion,
         Event, GroupInfo, PeerEntry, PeerInfo, RequestError, SignedPeerEntry, StreamInfo,
         SyncFailure, VerifiedEntry,
     };
+
+    pub use crate::node::discovery::{CatalogWatch, Discovery, Error, Events, EventsLagged};
     pub use crate::tickets::RenewalError;
 }
 
@@ -75,11 +76,12 @@ pub mod discovery {
 /// A producer, a consumer, a function, a group or a collection that [requires a ticket](crate::streams::ProducerBuilder::require_ticket) lets in only the nodes that have one which its [`TicketValidator`](tickets::TicketValidator)
 /// takes. The tickets of a node are [added](crate::discovery::Discovery::add_ticket) to it, and shown only to those that ask it.
 pub mod tickets {
-    pub use crate::node::discovery::RenewalError;
-    pub use crate::node::tickets::{Holder, InvalidTicket, TicketValidator};
-    pub use crate::protocol::tickets::{
+    pub use smalti_discovery::tickets::{
         Expiration, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass,
     };
+
+    pub use crate::node::discovery::RenewalError;
+    pub use crate::node::tickets::{Holder, InvalidTicket, TicketValidator};
 }
 
 /// Typed messages, from producers to the consumers that find them.

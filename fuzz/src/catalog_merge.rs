@@ -16,9 +16,7 @@ use nodes::Node;
 use pool::{Born, GAP, POOL, PURGE_AFTER};
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
-use smalti_core::protocol::discovery::{
-    Command, Refusal, RequestError, Status, SyncMessage, VerifiedEntry,
-};
+use smalti_discovery::{Command, Refusal, RequestError, Status, SyncMessage, VerifiedEntry};
 
 use crate::Seed;
 use crate::script::Script;

@@ -8,7 +8,7 @@ use smalti_base::Machine;
 use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::PeerAddr;
-use smalti_core::protocol::discovery::{
+use smalti_discovery::{
     Command, Config, Discovery, Fingerprint, Identity, Input, Message, Output, Priority, RequestId,
 };
 

@@ -23,15 +23,15 @@ use smalti_core::protocol::consensus::{
     self, Batch, Charter, CommandsBuilder, Entry, Envelope, Generation, Index, Member, Payload,
     Rules, Run, Sequence, SessionId, Term,
 };
-use smalti_core::protocol::discovery::{
-    Aged, Catalog, EntryId, Fingerprint, Message, PeerEntry, Priority, SignedPeerEntry, StreamInfo,
-    SyncMessage, VerifiedEntry,
-};
 use smalti_core::protocol::streams::segment::{
     DatumTooLarge, Progress, Segment, SegmentWriter, marker, parse_marker,
 };
 use smalti_core::protocol::streams::{
     Beginning, ConsumerNumber, Criteria, Marker, Place, Refusal, Reply, Subscribe, SubscribeFrom,
+};
+use smalti_discovery::{
+    Aged, Catalog, EntryId, Fingerprint, Message, PeerEntry, Priority, SignedPeerEntry, StreamInfo,
+    SyncMessage, VerifiedEntry,
 };
 
 use crate::script::Script;

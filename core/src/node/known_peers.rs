@@ -8,12 +8,12 @@ use std::sync::Arc;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::PeerAddr;
+use smalti_discovery::Catalog;
 use tokio_util::sync::CancellationToken;
 
 use super::discovery::Discovery;
 use super::tasks::Tasks;
 use super::text_file;
-use crate::protocol::discovery::Catalog;
 use crate::runtime::{Disk, Runtime};
 
 /// The file. Each line has one peer.
@@ -141,11 +141,11 @@ mod tests {
     use smalti_base::Machine;
     use smalti_base::id::{Incarnation, NetworkId, SecretKey};
     use smalti_base::time::{Instant, WallTime};
+    use smalti_discovery::{Command, Config, Identity, Input, RequestId};
 
     use super::*;
-    use crate::protocol::discovery::{self, Command, Config, Identity, Input, RequestId};
 
-    fn node(index: u16) -> discovery::Discovery {
+    fn node(index: u16) -> smalti_discovery::Discovery {
         let identity = Identity {
             network: NetworkId::from("test"),
             secret_key: SecretKey::from(index.to_string().as_str()),
@@ -154,11 +154,11 @@ mod tests {
             wall: WallTime::default(),
         };
         let rng = ChaCha8Rng::seed_from_u64(1);
-        discovery::Discovery::new(Instant::ZERO, identity, Config::default(), rng)
+        smalti_discovery::Discovery::new(Instant::ZERO, identity, Config::default(), rng)
     }
 
     /// Node 0, which knows these others.
-    fn knowing(others: impl Iterator<Item = u16>) -> discovery::Discovery {
+    fn knowing(others: impl Iterator<Item = u16>) -> smalti_discovery::Discovery {
         let mut knowing = node(0);
         for index in others {
             let input = Input::Request {

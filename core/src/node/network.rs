@@ -66,13 +66,13 @@ pub enum Error {
     Bind(#[from] BindError),
     /// The configuration of discovery makes no sense.
     #[error("the configuration of discovery: {0}")]
-    Discovery(#[from] crate::protocol::discovery::ConfigError),
+    Discovery(#[from] smalti_discovery::ConfigError),
     /// A bootstrap peer is given without its id, and nothing vouches for whoever answers there.
     #[error(
         "bootstrap peer {0} is given without its id, and the network has no secret by which it could be known: \
          give the id too (ID@{0}), or give the network a secret"
     )]
-    BootstrapWithoutId(crate::protocol::discovery::BootstrapPeer),
+    BootstrapWithoutId(smalti_discovery::BootstrapPeer),
     /// The configuration of bonds makes no sense.
     #[error("the configuration of bonds: {0}")]
     Bonds(#[from] crate::protocol::bonds::ConfigError),

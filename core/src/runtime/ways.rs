@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use crate::protocol::ways::{Route, Way};
+use smalti_discovery::paths::{Route, Way};
 
 /// A transport that can reach peers through relays, and relay.
 pub trait Ways: Send + Sync {

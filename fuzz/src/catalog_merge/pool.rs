@@ -5,9 +5,7 @@ use std::sync::LazyLock;
 use smalti_base::Machine;
 use smalti_base::id::{PeerId, Tag};
 use smalti_base::time::{Duration, Instant, WallTime};
-use smalti_core::protocol::discovery::{
-    Aged, Command, Discovery, Input, LocalChange, RequestId, VerifiedEntry,
-};
+use smalti_discovery::{Aged, Command, Discovery, Input, LocalChange, RequestId, VerifiedEntry};
 
 use super::NODES;
 use super::nodes::{NETWORK, discovery, key};

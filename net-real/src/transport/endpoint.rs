@@ -14,8 +14,8 @@ use rustls::crypto::{CryptoProvider, SecureRandom};
 use rustls::time_provider::TimeProvider;
 use smalti_base::id::{Digest, PeerId, SecretKey};
 use smalti_base::wire::{Alpn, CloseCode};
-use smalti_core::protocol::ways::is_made_up;
 use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, Ways};
+use smalti_discovery::paths::is_made_up;
 
 use super::accept::Acceptor;
 use super::dial;

@@ -1,4 +1,4 @@
-//! Ways to peers that cannot be dialled, beneath QUIC: it sends to a made-up address, and [`smalti_core::protocol::ways`] decides how the packets go. This is a
+//! Ways to peers that cannot be dialled, beneath QUIC: it sends to a made-up address, and [`smalti_discovery::paths`] decides how the packets go. This is a
 //! socket for QUIC, on top of the real one.
 //!
 //! A connection stays the same while its way changes, so its streams go on.
@@ -17,10 +17,10 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use rustls::crypto::SecureRandom;
 use smalti_base::time::Instant;
-use smalti_core::protocol::ways::{
+use smalti_core::runtime::Ways;
+use smalti_discovery::paths::{
     HEADER_LEN, Incoming, Outgoing, QUIC_BIT, Route, Table, Way, is_made_up,
 };
-use smalti_core::runtime::Ways;
 use tokio::sync::Notify;
 
 use super::connection::canonical;

@@ -20,10 +20,10 @@ use smalti_base::wire::{
     Alpn, FrameBuffer, HELLO_LEN_MAX, Hello, WIRE_VERSIONS, append_frame, decode, encode_frame,
 };
 use smalti_core::discovery::{Config, PeerAddr, SignedPeerEntry};
-use smalti_core::protocol::discovery::{MESSAGE_BYTES_MAX, Message, Priority};
 use smalti_core::runtime::{
     BiStream, Connection, Endpoint, EndpointConfig, RecvStream, SendStream, StreamError,
 };
+use smalti_discovery::{MESSAGE_BYTES_MAX, Message, Priority};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use smalti_core::protocol::discovery::Catalog;
+use smalti_discovery::Catalog;
 use smalti_sim::NodeIndex;
 use smalti_sim::campaign::catch;
 use smalti_sim::faults::{Fault, FaultEvent};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::discovery::{Command, Config, Input, RequestId};
+use smalti_discovery::{Command, Config, Input, RequestId};
 use smalti_sim::NodeIndex;
 use smalti_sim::bare::World;
 use smalti_sim::faults::{Fault, FaultEvent, FaultPlan};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use smalti_base::id::PeerId;
-use smalti_core::protocol::discovery::{Input, Message};
+use smalti_discovery::{Input, Message};
 use smalti_sim::NodeIndex;
 use smalti_sim::bare::{LinkClosed, LinkId, LinkInput, Links};
 

@@ -6,7 +6,7 @@ use smalti_base::id::{Incarnation, NetworkId};
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_base::wire::PeerAddr;
-use smalti_core::protocol::discovery::{
+use smalti_discovery::{
     Config, Discovery, Event, Identity, Input, Message, Output, RequestError, SyncMessage,
 };
 use smalti_sim::bare::{Context, Environment, LinkEvent, World};

@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use smalti_base::id::Tag;
 use smalti_base::wire::PeerAddr;
-use smalti_core::protocol::discovery::{
-    Command, Config, Input, LocalChange, RequestId, VerifiedEntry,
-};
-use smalti_core::protocol::tickets::{Mark, Marks, TicketClass};
+use smalti_discovery::tickets::{Mark, Marks, TicketClass};
+use smalti_discovery::{Command, Config, Input, LocalChange, RequestId, VerifiedEntry};
 use smalti_sim::NodeIndex;
 use smalti_sim::bare::World;
 use smalti_sim::faults::{FaultSchedule, Latency, LinkFaults};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use smalti_core::protocol::discovery::{Input, SessionId, SyncMessage};
+use smalti_discovery::{Input, SessionId, SyncMessage};
 use smalti_sim::NodeIndex;
 use smalti_sim::bare::{LinkId, LinkInput, Links};
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::FRAME_HEADER_LEN;
-use smalti_core::protocol::discovery::{EntryVersion, Event, Message, PeerEntry, SyncMessage};
+use smalti_discovery::{EntryVersion, Event, Message, PeerEntry, SyncMessage};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
+use smalti_discovery::paths::{RELAY_ALPN, is_made_up};
 use tokio::sync::oneshot;
 
 use super::{Connections, LinkError};
-use crate::protocol::ways::{RELAY_ALPN, is_made_up};
 use crate::runtime::Connection;
 
 /// How long a peer is dialled before a relay is asked too. Where none leads to it, they are asked again each time that the time has doubled.

@@ -24,12 +24,12 @@ use smalti_base::crossing::Verdict;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, PeerAddr};
+use smalti_discovery::BootstrapPeer;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::Instrument;
 
 use super::link::{Link, Protocol};
 use super::tasks::Tasks;
-use crate::protocol::discovery::BootstrapPeer;
 use crate::runtime::{BiStream, Connection, ConnectionError, Endpoint};
 use crate::watch;
 

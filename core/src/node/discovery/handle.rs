@@ -6,6 +6,11 @@ use bytes::Bytes;
 use smalti_base::id::{PeerId, Tag};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
+use smalti_discovery::tickets::{Marks, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass};
+use smalti_discovery::{
+    Catalog, Command, EntryError, Event, LocalChange, OneOrMany, PeerEntry, RequestError,
+    SignedPeerEntry, VerifiedEntry,
+};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::renewal::{self, RenewalError};
@@ -14,11 +19,6 @@ use super::worker::Event as WorkerEvent;
 use crate::node::connections::{Connections, LinkError};
 use crate::node::events::{EventsLagged, listen};
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{
-    Catalog, Command, EntryError, Event, LocalChange, OneOrMany, PeerEntry, RequestError,
-    SignedPeerEntry, VerifiedEntry,
-};
-use crate::protocol::tickets::{Marks, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass};
 use crate::watch;
 
 /// Finds the peers of a node. A clone is the same discovery.

@@ -6,6 +6,7 @@ use std::future::Future;
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::wire::Alpn;
+use smalti_discovery::{BootstrapPeer, Catalog, MESSAGE_BYTES_MAX, Message, SignedPeerEntry};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -13,9 +14,6 @@ use super::worker::Event;
 use crate::node::connections::{Connections, LinkError};
 use crate::node::link::{Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{
-    BootstrapPeer, Catalog, MESSAGE_BYTES_MAX, Message, SignedPeerEntry,
-};
 use crate::watch;
 
 /// Messages between neighbours of the overlay.

@@ -3,10 +3,10 @@
 use std::fmt;
 
 use smalti_base::time::Duration;
+use smalti_discovery::tickets::{Expiration, Ticket};
 
 use crate::node::discovery::{Discovery, Error};
 use crate::node::tasks::Tasks;
-use crate::protocol::tickets::{Expiration, Ticket};
 
 /// A new ticket that could not be fetched is tried for again after this at first, and then after twice as long each time.
 const RETRY_FIRST: Duration = Duration::from_secs(1);

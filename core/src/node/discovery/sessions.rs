@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::wire::Alpn;
+use smalti_discovery::{Catalog, MESSAGE_BYTES_MAX, SessionId, SignedPeerEntry, SyncMessage};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -12,9 +13,6 @@ use super::worker::Event;
 use crate::node::connections::{Connections, LinkError};
 use crate::node::link::{Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{
-    Catalog, MESSAGE_BYTES_MAX, SessionId, SignedPeerEntry, SyncMessage,
-};
 use crate::watch;
 
 /// The exchange of catalogs.

@@ -8,15 +8,15 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
+use smalti_discovery::tickets::{
+    MESSAGE_LEN_MAX, Mark, Marks, Message, TICKET_BYTES_MAX, TICKETS_ALPN, TICKETS_MAX, Ticket,
+    TicketClass,
+};
 use tokio::sync::Semaphore;
 
 use crate::node::connections::{Connections, LinkError, Listener};
 use crate::node::link::{Link, Protocol};
 use crate::node::tasks::Tasks;
-use crate::protocol::tickets::{
-    MESSAGE_LEN_MAX, Mark, Marks, Message, TICKET_BYTES_MAX, TICKETS_ALPN, TICKETS_MAX, Ticket,
-    TicketClass,
-};
 
 /// So many peers are shown tickets at a time.
 const ASKING_MAX: usize = 1_024;

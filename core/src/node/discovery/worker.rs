@@ -8,6 +8,12 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_discovery as machine;
+use smalti_discovery::paths::Reachable;
+use smalti_discovery::{
+    BootstrapPeer, Catalog, Command, Config, Identity, Input, Message, Output, RequestError,
+    RequestId, SessionId, SyncMessage,
+};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::handle::{ClockNews, Discovery, Parts};
@@ -18,11 +24,6 @@ use crate::node::discovery::wallet::Wallet;
 use crate::node::driver::{Host, drive};
 use crate::node::link::{Link, Protocol};
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{
-    self as machine, BootstrapPeer, Catalog, Command, Config, Identity, Input, Message, Output,
-    RequestError, RequestId, SessionId, SyncMessage,
-};
-use crate::protocol::ways::Reachable;
 use crate::watch;
 
 /// What waits for the worker. Links and handles wait while it is full.
@@ -334,8 +335,6 @@ impl Worker {
                 addresses.seen_at(*entry.id(), Reachable::of(entry).seen);
             }
             machine::Event::PeerDeparted(peer) => addresses.forget(*peer),
-            // Told by whoever judges them.
-            machine::Event::TicketRejected { .. } => {}
             machine::Event::ClockBehind { peers, at_least } => {
                 let now = self.receiving.runtime().now();
                 let mut clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
@@ -354,6 +353,8 @@ impl Worker {
                     "another running node has this node's key: stop one of them"
                 );
             }
+            // The tickets worker logs `TicketRejected`.
+            _ => {}
         }
         // Fails only where nobody listens.
         let _ = self.notices.send(event);

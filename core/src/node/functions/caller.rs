@@ -10,6 +10,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, FunctionId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
+use smalti_discovery::{Catalog, PeerEntry};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::attempt::{Answer, Sent};
@@ -23,7 +24,6 @@ use crate::node::connections::LinkError;
 use crate::node::meters::{FunctionMeter, Served};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Gate, TicketValidator, Validators};
-use crate::protocol::discovery::{Catalog, PeerEntry};
 use crate::protocol::functions::balance::Balance;
 use crate::protocol::functions::retries::{AfterLoss, Retries};
 use crate::protocol::functions::{Call, Described, Key, Offered, Refusal, Repeats};

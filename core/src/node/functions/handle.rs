@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use smalti_base::id::{Digest, FunctionId};
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
+use smalti_discovery::LocalChange;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +22,6 @@ use crate::node::link::{Link, Protocol};
 use crate::node::meters::{FunctionMeters, FunctionMetrics};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gates;
-use crate::protocol::discovery::LocalChange;
 use crate::protocol::functions::outcomes::Outcomes;
 use crate::protocol::functions::{
     CALL_LEN_MAX, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, Offered, Refusal,

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use smalti_base::id::{GroupId, PeerId};
-
-use crate::protocol::discovery::{Catalog, PeerEntry};
+use smalti_discovery::{Catalog, PeerEntry};
 
 /// Peers in groups whose entry says something else than in `earlier`, and the groups that it names
 /// now; none where the peer has gone. Reads what differs, not all that is known.
@@ -32,11 +31,11 @@ mod tests {
     use smalti_base::Machine;
     use smalti_base::id::{Incarnation, NetworkId, SecretKey, Tag};
     use smalti_base::time::{Duration, Instant, WallTime};
-
-    use super::*;
-    use crate::protocol::discovery::{
+    use smalti_discovery::{
         Command, Config, Discovery, GroupInfo, Identity, Input, LocalChange, RequestId, Selection,
     };
+
+    use super::*;
 
     /// The discovery of a node.
     struct Node {

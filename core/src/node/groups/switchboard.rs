@@ -16,6 +16,8 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 use smalti_base::{Machine, wire};
+use smalti_discovery::Catalog;
+use smalti_discovery::tickets::GateId;
 use tokio::sync::Notify;
 
 use super::links::{self, Groups, Outlet};
@@ -31,10 +33,8 @@ use crate::protocol::bonds::{
     Refusal, Stats,
 };
 use crate::protocol::consensus::Envelope;
-use crate::protocol::discovery::Catalog;
 use crate::protocol::group::{Former, Reply};
 use crate::protocol::keys::{GroupKey, WriteAccess};
-use crate::protocol::tickets::GateId;
 use crate::watch;
 
 /// Groups that a node answers for though it has left them, at most.

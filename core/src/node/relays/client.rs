@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
+use smalti_discovery::paths::{Reachable, Way, is_made_up};
+use smalti_discovery::{Catalog, LocalChange, Selection};
 use tokio::sync::mpsc;
 
 use super::{Message, RELAYS_KEPT, RelayMode, Relaying, Told};
 use crate::node::connections::{Connections, Detour};
 use crate::node::discovery::Discovery;
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{Catalog, LocalChange, Selection};
-use crate::protocol::ways::{Reachable, Way, is_made_up};
 use crate::runtime::Endpoint;
 
 /// How long a relay has to answer.

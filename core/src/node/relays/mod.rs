@@ -18,11 +18,11 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::wire::Alpn;
+use smalti_discovery::paths::{RELAY_ALPN, Route};
 
 pub(super) use self::client::Relays;
 pub(super) use self::server::serve;
 use super::link::Protocol;
-use crate::protocol::ways::{RELAY_ALPN, Route};
 
 /// A node keeps links with so many relays.
 const RELAYS_KEPT: usize = 2;

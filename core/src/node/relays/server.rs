@@ -8,13 +8,13 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha20Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
+use smalti_discovery::paths::{Route, is_made_up};
 use tokio::sync::mpsc;
 
 use super::{Message, Relaying, Told};
 use crate::node::connections::Listener;
 use crate::node::link::Link;
 use crate::node::tasks::Tasks;
-use crate::protocol::ways::{Route, is_made_up};
 use crate::runtime::{Connection, Endpoint};
 
 /// Nodes that can be reached through this one. More look for another relay.

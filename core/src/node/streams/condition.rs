@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use smalti_base::id::Tag;
+use smalti_discovery::{OneOrMany, PeerEntry};
 
 use super::roster::{Key, Roster};
 use crate::node::watched::{Edge, Watched};
-use crate::protocol::discovery::{OneOrMany, PeerEntry};
 
 /// Says of a peer whether it counts.
 pub(super) type Predicate = Arc<dyn Fn(&PeerEntry) -> bool + Send + Sync>;

@@ -10,6 +10,7 @@ use std::task::{Context, Poll, Waker};
 use futures_core::Stream;
 use smalti_base::id::{Digest, PeerId, StreamId, Tag};
 use smalti_base::time::WallTime;
+use smalti_discovery::{OneOrMany, PeerEntry};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +26,6 @@ use crate::node::events::Events;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::node::watched::Watched;
-use crate::protocol::discovery::{OneOrMany, PeerEntry};
 use crate::protocol::streams::consumer::{Config, Event};
 use crate::protocol::streams::history::{Position, Start};
 use crate::protocol::streams::{Backoff, Criteria};

@@ -9,6 +9,7 @@ use smalti_base::id::PeerId;
 use smalti_base::schema::{Difference, Fit, Schema};
 use smalti_base::time::Instant;
 use smalti_base::wire::CloseCode;
+use smalti_discovery::Catalog;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +25,6 @@ use crate::node::meters::StreamMeter;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Decisions, Gate, changes};
 use crate::node::watched::Watched;
-use crate::protocol::discovery::Catalog;
 use crate::protocol::streams::consumer::{
     self as machine, AttemptId, Candidate, Input, Machine, Output, State,
 };

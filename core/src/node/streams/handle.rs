@@ -12,6 +12,7 @@ use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::schema::{Difference, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, decode};
+use smalti_discovery::{LocalChange, STREAMS_MAX, StreamInfo};
 use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -37,7 +38,6 @@ use crate::node::meters::{Direction, StreamMeters, StreamMetrics};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Gate, Gates};
 use crate::node::watched::Watched;
-use crate::protocol::discovery::{LocalChange, STREAMS_MAX, StreamInfo};
 use crate::protocol::streams::history::{History, Position, Start};
 use crate::protocol::streams::{
     BEGINNINGS_SINCE, Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, ProducerInstance, Refusal,

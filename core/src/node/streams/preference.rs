@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use smalti_base::id::Tag;
 use smalti_base::time::Duration;
+use smalti_discovery::PeerEntry;
 
-use crate::protocol::discovery::PeerEntry;
 use crate::protocol::streams::consumer::{Cost, Part};
 
 /// One thing that speaks for a producer, or against it.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_sink::Sink;
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::schema::Schema;
+use smalti_discovery::PeerEntry;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -30,7 +31,6 @@ use crate::node::events::Events;
 use crate::node::meters::Kept;
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::node::watched::Watched;
-use crate::protocol::discovery::PeerEntry;
 use crate::protocol::streams::Criteria;
 use crate::protocol::streams::egress::BURST;
 use crate::protocol::streams::history::History;

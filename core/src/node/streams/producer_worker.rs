@@ -10,6 +10,7 @@ use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{CloseCode, decode};
+use smalti_discovery::Catalog;
 use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -26,7 +27,6 @@ use crate::node::framed::FrameReader;
 use crate::node::meters::StreamMeter;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;
-use crate::protocol::discovery::Catalog;
 use crate::protocol::streams::producer::{self as machine, Input, Machine, Output, SubscriptionId};
 use crate::protocol::streams::{
     Beginning, Criteria, Place, Refusal, Reply, Subscribe, Verdict as Judged,

@@ -10,9 +10,9 @@ use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
 use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, Instant};
+use smalti_discovery::{Catalog, PeerEntry};
 
 use crate::node::meters::StreamMeter;
-use crate::protocol::discovery::{Catalog, PeerEntry};
 
 /// Names a line of the roster: a peer may have several subscriptions to one producer.
 pub(super) type Key = (PeerId, u64);

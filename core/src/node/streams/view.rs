@@ -7,6 +7,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use smalti_base::id::{PeerId, StreamId};
+use smalti_discovery::PeerEntry;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +22,6 @@ use crate::datum::{Datum, decode_by};
 use crate::node::events::Events;
 use crate::node::tickets::TicketValidator;
 use crate::node::watched::Watched;
-use crate::protocol::discovery::PeerEntry;
 use crate::protocol::streams::consumer::Event;
 use crate::runtime::{Runtime, run_blocking};
 use crate::watch;

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use im::OrdMap;
 use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
+use smalti_discovery::tickets::GateId;
 use tokio::sync::mpsc;
 
 use super::validator::TicketValidator;
 use super::worker::Event;
-use crate::protocol::tickets::GateId;
 use crate::watch;
 
 /// What a gate has decided: whether each peer is let in. Those that are not named are undecided.

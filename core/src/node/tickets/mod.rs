@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `validator` | the application's part: whether a ticket is good |
 //! | `gate` | says whether a peer is let in |
-//! | `worker` | runs the [machine](crate::protocol::tickets), asks peers for their tickets, and has them judged |
+//! | `worker` | runs the [machine](smalti_discovery::tickets), asks peers for their tickets, and has them judged |
 
 mod gate;
 mod validator;

@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::ops::Deref;
 
 use smalti_base::time::WallTime;
+use smalti_discovery::PeerEntry;
+use smalti_discovery::tickets::{Expiration, TicketClass};
 
-use crate::protocol::discovery::PeerEntry;
-use crate::protocol::tickets::{Expiration, TicketClass};
 use crate::watch;
 
 /// Says whether a ticket lets its holder in.

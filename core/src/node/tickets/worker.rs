@@ -10,6 +10,10 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
+use smalti_discovery::tickets::{
+    Decision, Expiration, GateId, Input, Machine, Mark, Marks, Output, Shown, TicketClass,
+};
+use smalti_discovery::{Catalog, Event as Notice};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -19,10 +23,6 @@ use crate::node::connections::Connections;
 use crate::node::discovery::{Discovery, wallet};
 use crate::node::driver::{Host, drive};
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{Catalog, Event as Notice};
-use crate::protocol::tickets::{
-    Decision, Expiration, GateId, Input, Machine, Mark, Marks, Output, Shown, TicketClass,
-};
 use crate::watch;
 
 /// How long a peer is given to show its tickets, the dial included.

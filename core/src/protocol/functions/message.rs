@@ -9,9 +9,10 @@ use smalti_base::schema::{Difference, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_base::wire::Alpn;
+pub use smalti_discovery::FUNCTIONS_MAX;
+use smalti_discovery::PeerEntry;
 
 use crate::datum::{Datum, DecodeError};
-use crate::protocol::discovery::PeerEntry;
 
 /// The protocol of calls.
 pub const FUNCTIONS_ALPN: Alpn = Alpn::new("/smalti/functions/1");
@@ -19,8 +20,6 @@ pub const FUNCTIONS_ALPN: Alpn = Alpn::new("/smalti/functions/1");
 pub const PAYLOAD_LEN_MAX: usize = 16 << 20;
 /// The longest message that is no payload, in bytes: it may describe types.
 pub const CALL_LEN_MAX: usize = 128 << 10;
-/// The most functions that a node may serve.
-pub const FUNCTIONS_MAX: usize = 96;
 
 /// Names a call to its handler, so that it knows a repetition.
 pub type Key = [u8; 16];

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use rand::Rng as _;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::time::Instant;
-use smalti_core::protocol::ways::{HEADER_LEN, Incoming, Outgoing, Route, Table, Way, is_made_up};
 use smalti_core::runtime::Ways;
+use smalti_discovery::paths::{HEADER_LEN, Incoming, Outgoing, Route, Table, Way, is_made_up};
 
 use super::{Shared, State};
 use crate::link::Transmit;

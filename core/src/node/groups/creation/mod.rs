@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, PeerAddr};
+use smalti_discovery::BootstrapPeer;
 use tokio::sync::{mpsc, oneshot};
 
 use self::client::Client;
@@ -28,7 +29,6 @@ use crate::node::store::Store;
 use crate::node::tasks::Tasks;
 use crate::protocol::consensus::{Answer, Statement, Verdict};
 use crate::protocol::creation::Decider;
-use crate::protocol::discovery::BootstrapPeer;
 use crate::runtime::Nearby;
 use crate::watch;
 

@@ -16,11 +16,11 @@ use std::collections::BTreeSet;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_base::wire::PeerAddr;
+use smalti_discovery::{Catalog, LocalChange, PeerEntry};
 
 use super::EXTENSION;
 use crate::node::discovery::Discovery;
 use crate::node::tasks::Tasks;
-use crate::protocol::discovery::{Catalog, LocalChange, PeerEntry};
 use crate::runtime::Nearby;
 use crate::watch;
 

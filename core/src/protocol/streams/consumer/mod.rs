@@ -40,10 +40,10 @@ use smalti_base::mutant;
 use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
+use smalti_discovery::EntryVersion;
 
 use super::history::Start;
 use super::{Backoff, Beginning, Place, Refusal};
-use crate::protocol::discovery::EntryVersion;
 
 /// The most producers whose place in the sequence is kept after they are gone.
 const SEEN_MAX: usize = 4_096;

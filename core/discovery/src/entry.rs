@@ -21,7 +21,7 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
 use smalti_base::wire::{ADDRESSES_MAX, PeerAddr, bounded_list};
 
-use crate::protocol::tickets::{Marks, TicketClass};
+use crate::tickets::{Marks, TicketClass};
 
 /// Version of the entry's format.
 pub const PROTOCOL_VERSION: u16 = 1;
@@ -31,6 +31,8 @@ pub const ENTRY_BYTES_MAX: usize = 60 * 1024;
 pub const TAGS_MAX: usize = 128;
 /// The most streams that a node may produce.
 pub const STREAMS_MAX: usize = 192;
+/// The maximum number of functions that a node can announce in its entry.
+pub const FUNCTIONS_MAX: usize = 96;
 /// The most groups that a node may be in.
 pub const GROUPS_MAX: usize = 512;
 /// The most extensions that an entry may carry.
@@ -246,7 +248,7 @@ impl PeerEntry {
     }
 
     /// Whether the peer says that it has tickets of this class. The tickets themselves are not in the catalog:
-    /// [`Discovery::tickets_of`](crate::discovery::Discovery::tickets_of) asks the peer for them.
+    /// `Discovery::tickets_of` asks the peer for them.
     #[must_use]
     pub fn has_tickets_of(&self, class: TicketClass) -> bool {
         Marks::of(self).get(class).is_some()
@@ -259,7 +261,7 @@ impl PeerEntry {
     }
 
     /// What the node says under this number. What is not there or cannot be read is the default.
-    pub(crate) fn extension<T: DeserializeOwned + Default>(&self, number: u16) -> T {
+    pub fn extension<T: DeserializeOwned + Default>(&self, number: u16) -> T {
         let said = self.extensions().get(&number);
         let said = said.and_then(|bytes| wire::decode(bytes).ok());
         said.unwrap_or_default()
@@ -518,7 +520,6 @@ mod tests {
     use smalti_base::id::FunctionId;
 
     use super::*;
-    use crate::protocol::functions::{FUNCTIONS_MAX, Offered};
 
     fn entry(key: &SecretKey) -> PeerEntry {
         let address = PeerAddr::new(key.peer_id(), ["10.0.0.1:1".parse().unwrap()]);
@@ -617,10 +618,8 @@ mod tests {
             .map(|i| (StreamId::from_bytes(id(i)), StreamInfo { schema: digest }))
             .collect();
         let functions = (0..FUNCTIONS_MAX).map(|i| (FunctionId::from_bytes(id(i)), digest));
-        let functions = Offered::new(functions).to_bytes().unwrap();
-        full.content
-            .extensions
-            .insert(Offered::EXTENSION, functions);
+        let functions = wire::encode(&functions.collect::<BTreeMap<_, _>>()).unwrap();
+        full.content.extensions.insert(4, functions.into());
         assert!(VerifiedEntry::sign(full.clone(), &key).is_ok());
         let one_more = GroupId::from_bytes(id(GROUPS_MAX));
         full.content

@@ -7,6 +7,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::PeerAddr;
 
 use super::super::context::Context;
 use super::super::messages::{ListItem, Question};

@@ -9,7 +9,7 @@ use smalti_base::id::{Digest, UniqueId};
 use smalti_base::time::WallTime;
 use smalti_base::wire;
 
-use crate::protocol::discovery::PeerEntry;
+use crate::PeerEntry;
 
 /// Names the kind of a ticket, and so who understands it.
 pub type TicketClass = UniqueId;
@@ -21,7 +21,7 @@ pub struct Ticket {
     pub class: TicketClass,
     /// What it says, for those that judge it.
     pub data: Bytes,
-    /// Until when it counts, as far as its holder knows: by this it is [renewed](crate::discovery::Discovery::renew_ticket). Those that judge the ticket read that from
+    /// Until when it counts, as far as its holder knows: by this it is renewed. Those that judge the ticket read that from
     /// the ticket itself.
     pub expires: Expiration,
 }
@@ -96,7 +96,7 @@ type ShortClass = [u8; 8];
 pub struct Marks(BTreeMap<ShortClass, Mark>);
 
 impl Marks {
-    /// The number under which they are in an [entry](crate::discovery::PeerEntry::extensions).
+    /// The number under which they are in an entry.
     pub const EXTENSION: u16 = 3;
 
     /// What `entry` says. What cannot be read names no tickets.
@@ -122,7 +122,7 @@ impl Marks {
     }
 
     /// As they are in an entry; `None` where there are no tickets.
-    pub(crate) fn to_bytes(&self) -> Option<Bytes> {
+    pub fn to_bytes(&self) -> Option<Bytes> {
         let bytes = wire::encode(self).expect("a map of bytes can always be encoded");
         (!self.0.is_empty()).then(|| bytes.into())
     }

@@ -1,7 +1,10 @@
-//! Discovery: who else is in the network, and what they offer.
+//! Sans-IO state machines for gossip discovery, tickets and path selection.
 //!
-//! Each node signs an entry that says what it is and offers, announces it to all others over a
-//! self-repairing overlay, and keeps the others' entries in its [`Catalog`].
+//! Each node signs an entry with its addresses and the services that it offers. [`Discovery`] gossips
+//! the entry over a self-repairing overlay and stores the entries of other nodes in a [`Catalog`].
+//! [`tickets`] decides which peers are admitted, and [`paths`] selects direct or relayed paths.
+//!
+//! This is an internal crate. Applications depend on `smalti`.
 
 mod bootstrap_peer;
 mod catalog;
@@ -14,19 +17,21 @@ mod machine;
 mod messages;
 mod overlay;
 mod own;
+pub mod paths;
 mod range;
 mod records;
 mod rtt;
 mod selection;
 mod sync;
+pub mod tickets;
 
 pub use bootstrap_peer::BootstrapPeer;
 pub use catalog::{Catalog, PeerInfo};
 pub use config::{BOOTSTRAP_MAX, Config, ConfigBuilder, ConfigError, Many, One, OneOrMany};
 pub use entry::{
-    ENTRY_BYTES_MAX, EXTENSIONS_MAX, EntryError, EntryVersion, GROUPS_MAX, GroupInfo,
-    PROTOCOL_VERSION, PeerEntry, STREAMS_MAX, SignedPeerEntry, Status, StreamInfo, TAGS_MAX,
-    VerifiedEntry,
+    ENTRY_BYTES_MAX, EXTENSIONS_MAX, EntryError, EntryVersion, FUNCTIONS_MAX, GROUPS_MAX,
+    GroupInfo, PROTOCOL_VERSION, PeerEntry, STREAMS_MAX, SignedPeerEntry, Status, StreamInfo,
+    TAGS_MAX, VerifiedEntry,
 };
 pub use io::{
     Command, Event, Identity, Input, LocalChange, Output, Refusal, RequestError, RequestId,
@@ -38,7 +43,7 @@ pub use messages::{
     SHUFFLE_MAX, SyncMessage, WALK_MAX,
 };
 pub use range::{Fingerprint, Range};
-pub(crate) use selection::Selection;
+pub use selection::Selection;
 
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use smalti_base::id::PeerId;
 use smalti_base::wire;
 use smalti_base::wire::Alpn;
 
-use crate::protocol::discovery::PeerEntry;
+use crate::PeerEntry;
 
 /// The protocol between relays and their clients.
 pub const RELAY_ALPN: Alpn = Alpn::new("/smalti/relay/1");

@@ -9,11 +9,12 @@ use smalti_base::id::{
     GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag, UniqueId,
 };
 use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::wire::PeerAddr;
 
 use super::super::*;
 use super::harness::EPOCH;
 use super::laws::{entry, key};
-use crate::protocol::tickets::{Mark, Marks};
+use crate::tickets::{Mark, Marks};
 
 pub(super) struct Single {
     pub(super) machine: Discovery,

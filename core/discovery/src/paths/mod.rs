@@ -165,7 +165,7 @@ impl Peer {
 }
 
 impl Table {
-    /// See [`Ways::open`](crate::runtime::Ways::open).
+    /// See `Ways::open`.
     pub fn open(&mut self, now: Instant, mut way: Way) -> SocketAddr {
         // The operating system refuses to send to such, and then sends no more joined packets.
         way.candidates
@@ -194,7 +194,7 @@ impl Table {
         address
     }
 
-    /// See [`Ways::relay`](crate::runtime::Ways::relay).
+    /// See `Ways::relay`.
     pub fn relay(&mut self, now: Instant, routes: [Route; 2], ends: [SocketAddr; 2]) -> bool {
         let has_room = |end: &SocketAddr| {
             let carried = self.carried.get(end);
@@ -218,7 +218,7 @@ impl Table {
         true
     }
 
-    /// See [`Ways::moved`](crate::runtime::Ways::moved).
+    /// See `Ways::moved`.
     pub fn moved(&mut self, from: SocketAddr, to: SocketAddr) {
         let Some(mut carried) = self.carried.remove(&from) else {
             return;
@@ -234,7 +234,7 @@ impl Table {
         self.carried.insert(to, carried);
     }
 
-    /// See [`Ways::straight`](crate::runtime::Ways::straight).
+    /// See `Ways::straight`.
     pub fn straight(&self, address: &SocketAddr) -> Option<SocketAddr> {
         self.peers.get(address)?.straight
     }

@@ -8,6 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::Machine;
 use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::wire::PeerAddr;
 
 use super::super::*;
 

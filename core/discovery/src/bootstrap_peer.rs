@@ -12,7 +12,7 @@ use smalti_base::wire::{HostAddr, ParsePeerAddrError, PeerAddr, parse_addresses}
 ///
 /// Written like a [`PeerAddr`], `ID@IP:PORT` or `ID@HOST:PORT`, or without the id, `HOST:PORT`, where the network has a
 /// secret: the node that answers there and proves the secret is the peer. All that is given without an id must lead to one node.
-/// Or `ID` alone, where the peer is found by itself: in the local network, or by the [DHT](crate::NetworkBuilder::with_dht).
+/// Or `ID` alone, where the peer is found by itself: in the local network, or by the DHT.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct BootstrapPeer {
@@ -26,12 +26,12 @@ pub struct BootstrapPeer {
 
 impl BootstrapPeer {
     /// The peer, where its id is given.
-    pub(crate) fn peer(&self) -> Option<PeerAddr> {
+    pub fn peer(&self) -> Option<PeerAddr> {
         self.id.map(|id| self.with_id(id))
     }
 
     /// The same with the id that it has, or else with one that stands for whoever answers. Nobody has the key of that.
-    pub(crate) fn stand_in(&self) -> PeerAddr {
+    pub fn stand_in(&self) -> PeerAddr {
         self.peer().unwrap_or_else(|| {
             let address = self.to_string();
             let id = Digest::of("bootstrap peer without an id", &[address.as_bytes()]);
@@ -39,7 +39,7 @@ impl BootstrapPeer {
         })
     }
 
-    pub(crate) fn with_id(&self, id: PeerId) -> PeerAddr {
+    pub fn with_id(&self, id: PeerId) -> PeerAddr {
         PeerAddr {
             id,
             addresses: self.addresses.clone(),

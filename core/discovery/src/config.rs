@@ -14,7 +14,7 @@ pub const BOOTSTRAP_MAX: usize = 64;
 /// How a node finds its peers and tells them of itself.
 ///
 /// ```
-/// use smalti_core::protocol::discovery::Config;
+/// use smalti_discovery::Config;
 /// use smalti_base::time::Duration;
 ///
 /// let config = Config::builder()
@@ -22,7 +22,7 @@ pub const BOOTSTRAP_MAX: usize = 64;
 ///     .with_announce_interval(Duration::from_secs(5))
 ///     .build()?;
 /// assert_eq!(config.tags.len(), 2);
-/// # Ok::<(), smalti_core::protocol::discovery::ConfigError>(())
+/// # Ok::<(), smalti_discovery::ConfigError>(())
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -31,7 +31,7 @@ pub struct Config {
     pub bootstrap: Vec<BootstrapPeer>,
     /// Peers that the node knew when it last ran: it looks for them too until it has heard of them. They are no
     /// bootstrap peers: none of them decides who creates a group.
-    pub(crate) remembered: Vec<PeerAddr>,
+    pub remembered: Vec<PeerAddr>,
     /// Tags that the node starts with. Default: none.
     pub tags: Vec<Tag>,
     /// Mean time between two announcements of an unchanged entry. Default: 15 s.
