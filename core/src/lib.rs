@@ -18,7 +18,6 @@
 
 #[doc(hidden)]
 pub mod buggify;
-pub mod datum;
 pub mod node;
 pub mod protocol;
 pub mod runtime;
@@ -31,7 +30,7 @@ pub mod witness;
 
 pub use buggify::buggify;
 pub use bytes::Bytes;
-pub use datum::{Datum, Raw};
+pub use smalti_messaging::datum::{Datum, Raw};
 pub use node::collections::declare::{
     CollectionDef, ConsumerOf, ProducerOf, ReaderDef, ReaderDef as CollectionReader, ReaderOf,
     StreamConsumer, StreamDef, StreamProducer, WriterDef, WriterDef as CollectionWriter, WriterOf,
@@ -46,7 +45,7 @@ pub use smalti_base::id::{
 pub use smalti_base::{id, tag, time, unique_id};
 
 pub use crate::protocol::keys::GroupKey;
-pub use crate::protocol::streams::Criteria;
+pub use smalti_messaging::streams::Criteria;
 
 /// The node: entry point, identity, links.
 pub mod network {
@@ -88,7 +87,10 @@ pub mod tickets {
 pub mod streams {
     pub use smalti_base::schema::Difference;
 
-    pub use crate::datum::{Datum, DecodeError, EncodeError, Raw};
+    pub use smalti_messaging::datum::Datum;
+    pub use smalti_messaging::datum::DecodeError;
+    pub use smalti_messaging::datum::EncodeError;
+    pub use smalti_messaging::datum::Raw;
     pub use crate::node::discovery::EventsLagged;
     pub use crate::node::streams::{
         Consumer, ConsumerBuilder, ConsumerError, Events, Fold, Keyed, Latest, Meta, NotSynced,
@@ -97,12 +99,19 @@ pub mod streams {
         View, ViewBuilder, When,
     };
     pub use crate::node::{HistoryReport, StreamReport, UnreadReport};
-    pub use crate::protocol::streams::consumer::Event as ConsumerEvent;
-    pub use crate::protocol::streams::criteria::{Field, Value};
-    pub use crate::protocol::streams::history::{History, Position, Start};
-    pub use crate::protocol::streams::producer::Event as ProducerEvent;
-    pub use crate::protocol::streams::segment::DATUM_LEN_MAX;
-    pub use crate::protocol::streams::{Backoff, BackoffError, Criteria, CriteriaError, Refusal};
+    pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
+    pub use smalti_messaging::streams::criteria::Field;
+    pub use smalti_messaging::streams::criteria::Value;
+    pub use smalti_messaging::streams::history::History;
+    pub use smalti_messaging::streams::history::Position;
+    pub use smalti_messaging::streams::history::Start;
+    pub use smalti_messaging::streams::producer::Event as ProducerEvent;
+    pub use smalti_messaging::streams::segment::DATUM_LEN_MAX;
+    pub use smalti_messaging::streams::Backoff;
+    pub use smalti_messaging::streams::BackoffError;
+    pub use smalti_messaging::streams::Criteria;
+    pub use smalti_messaging::streams::CriteriaError;
+    pub use smalti_messaging::streams::Refusal;
 }
 
 /// Calls from one node to another: request and reply, and jobs that are handed out.
@@ -112,7 +121,9 @@ pub mod functions {
         CallContext, CallError, Caller, CallerBuilder, DispatchError, Dispatcher,
         DispatcherBuilder, Functions, Handler, HandlerBuilder, HandlerError, Never, Replies,
     };
-    pub use crate::protocol::functions::{Key, PAYLOAD_LEN_MAX, Refusal};
+    pub use smalti_messaging::functions::Key;
+    pub use smalti_messaging::functions::PAYLOAD_LEN_MAX;
+    pub use smalti_messaging::functions::Refusal;
 }
 
 /// Groups of nodes that agree on one history of commands.

@@ -8,7 +8,7 @@ use super::config::CollectionConfig;
 use super::error::OpenError;
 use super::handle::{Reader, Writer};
 use super::opened::{Role, open};
-use crate::datum::Datum;
+use smalti_messaging::datum::Datum;
 use crate::node::Network;
 use crate::node::streams::{Consumer, ConsumerBuilder, Producer, ProducerBuilder};
 use crate::protocol::collections::Collection;

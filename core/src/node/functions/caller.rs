@@ -19,14 +19,20 @@ use super::dispatcher::DispatcherBuilder;
 use super::error::{CallError, payload};
 use super::handle::{Calls, Functions, Shared};
 use super::handler::CallContext;
-use crate::datum::Datum;
+use smalti_messaging::datum::Datum;
 use crate::node::connections::LinkError;
 use crate::node::meters::{FunctionMeter, Served};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Gate, TicketValidator, Validators};
-use crate::protocol::functions::balance::Balance;
-use crate::protocol::functions::retries::{AfterLoss, Retries};
-use crate::protocol::functions::{Call, Described, Key, Offered, Refusal, Repeats};
+use smalti_messaging::functions::balance::Balance;
+use smalti_messaging::functions::retries::AfterLoss;
+use smalti_messaging::functions::retries::Retries;
+use smalti_messaging::functions::Call;
+use smalti_messaging::functions::Described;
+use smalti_messaging::functions::Key;
+use smalti_messaging::functions::Offered;
+use smalti_messaging::functions::Refusal;
+use smalti_messaging::functions::Repeats;
 
 /// How long a call may take, unless another time is set.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,7 +4,7 @@ use smalti_base::id::{Digest, FunctionId};
 
 use super::caller::CallerBuilder;
 use super::handler::HandlerBuilder;
-use crate::datum::Datum;
+use smalti_messaging::datum::Datum;
 use crate::node::Network;
 
 /// A function under the name of a type. [`function!`](crate::function) makes these.

@@ -12,9 +12,10 @@ use tokio_util::sync::PollSemaphore;
 
 use super::caller::{Caller, CallerBuilder};
 use super::error::{CallError, Unsendable, payload};
-use crate::datum::{Datum, EncodeError};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::datum::EncodeError;
 use crate::node::tasks::Tasks;
-use crate::protocol::functions::PAYLOAD_LEN_MAX;
+use smalti_messaging::functions::PAYLOAD_LEN_MAX;
 use crate::runtime::BoxFuture;
 
 /// Jobs that are handed out at a time, unless another number is given.

@@ -15,17 +15,20 @@ use super::caller::CallerBuilder;
 use super::error::HandlerError;
 use super::handler::HandlerBuilder;
 use super::serving::{Awaited, Incoming, Serve};
-use crate::datum::Datum;
+use smalti_messaging::datum::Datum;
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::{Discovery, Error as DiscoveryError};
 use crate::node::link::{Link, Protocol};
 use crate::node::meters::{FunctionMeters, FunctionMetrics};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gates;
-use crate::protocol::functions::outcomes::Outcomes;
-use crate::protocol::functions::{
-    CALL_LEN_MAX, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, Offered, Refusal,
-};
+use smalti_messaging::functions::outcomes::Outcomes;
+use smalti_messaging::functions::CALL_LEN_MAX;
+use smalti_messaging::functions::FUNCTIONS_ALPN;
+use smalti_messaging::functions::FUNCTIONS_MAX;
+use smalti_messaging::functions::Message;
+use smalti_messaging::functions::Offered;
+use smalti_messaging::functions::Refusal;
 
 /// The pause after the catalog has not taken what the node serves.
 const ANNOUNCE_AGAIN_AFTER: Duration = Duration::from_secs(5);

@@ -12,9 +12,9 @@ use smalti_base::time::Instant;
 use super::error::HandlerError;
 use super::handle::Functions;
 use super::serving::{Server, Settings};
-use crate::datum::Datum;
+use smalti_messaging::datum::Datum;
 use crate::node::tickets::{TicketValidator, Validators};
-use crate::protocol::functions::Key;
+use smalti_messaging::functions::Key;
 
 /// Serves a function until it is dropped. Calls that were begun by then go on.
 #[must_use = "the function is served for as long as this is there"]

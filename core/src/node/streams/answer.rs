@@ -4,7 +4,8 @@ use bytes::{Bytes, BytesMut};
 use smalti_base::wire::encode_frame;
 
 use crate::node::framed::write_all;
-use crate::protocol::streams::{REPLY_LEN_MAX, Reply};
+use smalti_messaging::streams::REPLY_LEN_MAX;
+use smalti_messaging::streams::Reply;
 use crate::runtime::{SendStream, StreamError};
 
 /// The way to a consumer: first replies, then segments.
@@ -41,7 +42,8 @@ mod tests {
     use smalti_base::wire::{CloseCode, FrameBuffer, decode};
 
     use super::*;
-    use crate::protocol::streams::{Place, ProducerInstance};
+    use smalti_messaging::streams::Place;
+    use smalti_messaging::streams::ProducerInstance;
 
     /// Takes so many bytes.
     #[derive(Clone, Default)]

@@ -25,10 +25,17 @@ use crate::node::meters::StreamMeter;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Decisions, Gate, changes};
 use crate::node::watched::Watched;
-use crate::protocol::streams::consumer::{
-    self as machine, AttemptId, Candidate, Input, Machine, Output, State,
-};
-use crate::protocol::streams::{Beginning, Place, Refusal, Subscribe};
+use smalti_messaging::streams::consumer as machine;
+use smalti_messaging::streams::consumer::AttemptId;
+use smalti_messaging::streams::consumer::Candidate;
+use smalti_messaging::streams::consumer::Input;
+use smalti_messaging::streams::consumer::Machine;
+use smalti_messaging::streams::consumer::Output;
+use smalti_messaging::streams::consumer::State;
+use smalti_messaging::streams::Beginning;
+use smalti_messaging::streams::Place;
+use smalti_messaging::streams::Refusal;
+use smalti_messaging::streams::Subscribe;
 use crate::runtime::Clock;
 
 /// What waits for the worker. Readers wait while it is full.
@@ -301,10 +308,7 @@ impl Host for Worker {
                     machine::Event::Lagged { peer, messages } => {
                         self.counters(*peer).miss(*messages);
                     }
-                    machine::Event::Refused { .. }
-                    | machine::Event::Differs { .. }
-                    | machine::Event::Live { .. }
-                    | machine::Event::Waiting { .. } => {}
+                    _ => {}
                 }
                 tracing::debug!(stream = %self.subscribe.stream.short(), ?event, "consumer");
                 // Fails only where nobody listens.

@@ -8,9 +8,9 @@ use smalti_base::schema::Difference;
 
 use super::fanout::PushError;
 use super::producer::Producer;
-use crate::datum::EncodeError;
-use crate::protocol::streams::CriteriaError;
-use crate::protocol::streams::segment::DATUM_LEN_MAX;
+use smalti_messaging::datum::EncodeError;
+use smalti_messaging::streams::CriteriaError;
+use smalti_messaging::streams::segment::DATUM_LEN_MAX;
 
 /// A producer cannot be made.
 #[derive(thiserror::Error)]

@@ -17,9 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::fanout::Behind;
 use super::producer::Core;
-use crate::datum::Datum;
-use crate::protocol::streams::producer::SubscriptionId;
-use crate::protocol::streams::segment::segments;
+use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::segment::segments;
 use crate::runtime::run_blocking;
 
 /// The longest state, encoded, in bytes.

@@ -11,9 +11,10 @@ use smalti_base::id::PeerId;
 
 use super::capacity::Capacity;
 use super::reader::Subscription;
-use crate::protocol::streams::Place;
-use crate::protocol::streams::consumer::{AttemptId, Span};
-use crate::protocol::streams::segment::Segment;
+use smalti_messaging::streams::Place;
+use smalti_messaging::streams::consumer::AttemptId;
+use smalti_messaging::streams::consumer::Span;
+use smalti_messaging::streams::segment::Segment;
 
 /// What a segment takes beside its messages, in bytes: also one without any.
 const DELIVERY_COST: usize = 256;
@@ -212,8 +213,9 @@ mod tests {
 
     use super::*;
     use crate::node::streams::wakes::counted;
-    use crate::protocol::streams::ProducerInstance;
-    use crate::protocol::streams::segment::{DatumTooLarge, SegmentWriter};
+    use smalti_messaging::streams::ProducerInstance;
+    use smalti_messaging::streams::segment::DatumTooLarge;
+    use smalti_messaging::streams::segment::SegmentWriter;
 
     const ATTEMPT: AttemptId = AttemptId(0);
 

@@ -7,7 +7,8 @@ use smalti_base::id::Tag;
 use smalti_base::time::Duration;
 use smalti_discovery::PeerEntry;
 
-use crate::protocol::streams::consumer::{Cost, Part};
+use smalti_messaging::streams::consumer::Cost;
+use smalti_messaging::streams::consumer::Part;
 
 /// One thing that speaks for a producer, or against it.
 pub(super) enum Preference {

@@ -26,16 +26,18 @@ use super::handle::Streams;
 use super::replay::Selects;
 use super::roster::{Roster, Stats};
 use super::undelivered::{self, UndeliveredSink};
-use crate::datum::{Datum, decode_by};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::datum::decode_by;
 use crate::node::events::Events;
 use crate::node::meters::Kept;
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::node::watched::Watched;
-use crate::protocol::streams::Criteria;
-use crate::protocol::streams::egress::BURST;
-use crate::protocol::streams::history::History;
-use crate::protocol::streams::producer::{Config, Event};
-use crate::protocol::streams::segment::SEGMENT_LEN;
+use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::egress::BURST;
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::producer::Config;
+use smalti_messaging::streams::producer::Event;
+use smalti_messaging::streams::segment::SEGMENT_LEN;
 use crate::runtime::{Clock, Runtime};
 
 /// How often in a row a `Sink` is ready before it lets the executor's other tasks run: where nobody

@@ -27,10 +27,18 @@ use crate::node::framed::FrameReader;
 use crate::node::meters::StreamMeter;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;
-use crate::protocol::streams::producer::{self as machine, Input, Machine, Output, SubscriptionId};
-use crate::protocol::streams::{
-    Beginning, Criteria, Place, Refusal, Reply, Subscribe, Verdict as Judged,
-};
+use smalti_messaging::streams::producer as machine;
+use smalti_messaging::streams::producer::Input;
+use smalti_messaging::streams::producer::Machine;
+use smalti_messaging::streams::producer::Output;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::Beginning;
+use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::Place;
+use smalti_messaging::streams::Refusal;
+use smalti_messaging::streams::Reply;
+use smalti_messaging::streams::Subscribe;
+use smalti_messaging::streams::Verdict as Judged;
 use crate::runtime::Clock;
 
 /// What waits for the worker. Beyond it, who asks for a subscription waits.

@@ -18,11 +18,12 @@ use super::folding::Fold;
 use super::inbox::Delivery;
 use super::reader::Subscription;
 use super::roster::Roster;
-use crate::datum::{Datum, decode_by};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::datum::decode_by;
 use crate::node::events::Events;
 use crate::node::tickets::TicketValidator;
 use crate::node::watched::Watched;
-use crate::protocol::streams::consumer::Event;
+use smalti_messaging::streams::consumer::Event;
 use crate::runtime::{Runtime, run_blocking};
 use crate::watch;
 

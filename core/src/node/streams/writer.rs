@@ -21,10 +21,15 @@ use super::roster::Counters;
 use crate::node::connections::{Lease, LinkError};
 use crate::node::framed::{FrameReader, write_chunks};
 use crate::node::tasks::Tasks;
-use crate::protocol::streams::egress::Egress;
-use crate::protocol::streams::producer::SubscriptionId;
-use crate::protocol::streams::segment::marker;
-use crate::protocol::streams::{Criteria, Marker, Place, ProducerInstance, Refusal, Reply};
+use smalti_messaging::streams::egress::Egress;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::segment::marker;
+use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::Marker;
+use smalti_messaging::streams::Place;
+use smalti_messaging::streams::ProducerInstance;
+use smalti_messaging::streams::Refusal;
+use smalti_messaging::streams::Reply;
 use crate::runtime::{Clock, Connection, SendStream, StreamError};
 
 /// How long a consumer may take for what the transport has when a producer ends: 1 MiB, at ten kilobytes a second.

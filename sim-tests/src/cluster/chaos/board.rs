@@ -7,7 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Incarnation, PeerId};
-use smalti_core::protocol::streams::segment::SEGMENT_LEN;
+use smalti_messaging::streams::segment::SEGMENT_LEN;
 use smalti_core::watch;
 
 use super::super::Findings;

@@ -23,8 +23,9 @@ pub(super) use self::files::{Index, Life, Written};
 pub(super) use self::reading::{Found, Reader};
 use super::fanout::Behind;
 use super::producer::Core;
-use crate::protocol::streams::history::History;
-use crate::protocol::streams::{Beginning, ProducerInstance};
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::Beginning;
+use smalti_messaging::streams::ProducerInstance;
 use crate::runtime::{Clock, Disk, Runtime, run_blocking};
 use crate::watch;
 

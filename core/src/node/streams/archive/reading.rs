@@ -7,7 +7,8 @@ use bytes::Bytes;
 use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::files::{Chunk, Index, Life, Record, file_name, life_of};
-use crate::protocol::streams::segment::{Header, cut};
+use smalti_messaging::streams::segment::Header;
+use smalti_messaging::streams::segment::cut;
 use crate::runtime::DiskFile;
 
 /// Segments of one life that follow one upon the other.

@@ -10,8 +10,11 @@ use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::files::Files;
 use super::*;
-use crate::protocol::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
-use crate::protocol::streams::{Beginning, Place};
+use smalti_messaging::streams::segment::DatumTooLarge;
+use smalti_messaging::streams::segment::Segment;
+use smalti_messaging::streams::segment::SegmentWriter;
+use smalti_messaging::streams::Beginning;
+use smalti_messaging::streams::Place;
 use crate::runtime::DiskFile;
 
 /// A disk in memory that loses what was not synced.

@@ -12,9 +12,11 @@ use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::send_queue::BLOCK_LEN;
 use crate::node::metrics;
-use crate::protocol::streams::Beginning;
-use crate::protocol::streams::history::History;
-use crate::protocol::streams::segment::{Header, cut, join};
+use smalti_messaging::streams::Beginning;
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::segment::Header;
+use smalti_messaging::streams::segment::cut;
+use smalti_messaging::streams::segment::join;
 
 /// The messages of a segment are sent within this time, so that what is kept for a time can be told apart by segments.
 pub(super) const SPAN: Duration = Duration::from_millis(100);

@@ -37,10 +37,12 @@ use self::past::Reader;
 use self::send_queue::SendQueue;
 use self::undelivered::Undelivered;
 use super::capacity::{BYTES_MAX, Capacity, FEW};
-use crate::datum::{Datum, EncodeError};
-use crate::protocol::streams::Criteria;
-use crate::protocol::streams::producer::SubscriptionId;
-use crate::protocol::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::datum::EncodeError;
+use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::segment::DATUM_LEN_MAX;
+use smalti_messaging::streams::segment::DatumTooLarge;
 
 /// What a writer takes at a time, in bytes: it stops at the segment that reaches this.
 pub(super) const BATCH_LEN: usize = 256 * 1_024;

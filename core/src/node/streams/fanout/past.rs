@@ -10,9 +10,10 @@ use smalti_base::time::WallTime;
 use super::kept::{Behind, Kept, SPARE};
 use super::{Fanout, State, Taken};
 use crate::node::metrics;
-use crate::protocol::streams::history::History;
-use crate::protocol::streams::producer::SubscriptionId;
-use crate::protocol::streams::{Beginning, Criteria};
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::Beginning;
+use smalti_messaging::streams::Criteria;
 
 /// Names those behind the queue among the idle writers.
 const fn idle_id(who: Behind) -> SubscriptionId {

@@ -12,8 +12,11 @@ use super::super::capacity::SHORT;
 use super::kept::{Kept, KeptSegment, SPAN};
 use super::undelivered::Undelivered;
 use super::{Cursor, PushError};
-use crate::protocol::streams::producer::SubscriptionId;
-use crate::protocol::streams::segment::{Header, SEGMENT_LEN, Segment, SegmentWriter};
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::segment::Header;
+use smalti_messaging::streams::segment::SEGMENT_LEN;
+use smalti_messaging::streams::segment::Segment;
+use smalti_messaging::streams::segment::SegmentWriter;
 
 /// Segments are cut from blocks of this many bytes, so that short ones do not take a block each.
 pub(super) const BLOCK_LEN: usize = 4 * SEGMENT_LEN;

@@ -6,9 +6,12 @@ use smalti_base::wire::FrameBuffer;
 
 use super::send_queue::BLOCK_LEN;
 use super::*;
-use crate::datum::Raw;
+use smalti_messaging::datum::Raw;
 use crate::node::streams::wakes::counted;
-use crate::protocol::streams::segment::{FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment};
+use smalti_messaging::streams::segment::FRAME_LEN_MAX;
+use smalti_messaging::streams::segment::Progress;
+use smalti_messaging::streams::segment::SEGMENT_LEN;
+use smalti_messaging::streams::segment::Segment;
 
 fn id(n: u64) -> SubscriptionId {
     SubscriptionId(n)
@@ -52,8 +55,8 @@ fn messages_are_encoded_once_whatever_the_number_of_consumers() {
             out.extend_from_slice(b"x");
             Ok(())
         }
-        fn decode(_: Bytes) -> Result<Self, crate::datum::DecodeError> {
-            Err(crate::datum::DecodeError::custom("never decoded here"))
+        fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
+            Err(smalti_messaging::datum::DecodeError::custom("never decoded here"))
         }
     }
     let encoded = Arc::new(AtomicUsize::new(0));
@@ -236,8 +239,8 @@ impl Datum for Bomb {
             }
         }
     }
-    fn decode(_: Bytes) -> Result<Self, crate::datum::DecodeError> {
-        Err(crate::datum::DecodeError::custom("never decoded here"))
+    fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
+        Err(smalti_messaging::datum::DecodeError::custom("never decoded here"))
     }
 }
 
@@ -467,8 +470,8 @@ fn a_message_is_encoded_once_for_all_criteria_and_never_for_none() {
             out.extend_from_slice(&self.1.to_le_bytes());
             Ok(())
         }
-        fn decode(_: Bytes) -> Result<Self, crate::datum::DecodeError> {
-            Err(crate::datum::DecodeError::custom("never decoded here"))
+        fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
+            Err(smalti_messaging::datum::DecodeError::custom("never decoded here"))
         }
         fn is_wanted(&self, criteria: &Criteria) -> bool {
             criteria.selects(&self.1)

@@ -9,7 +9,7 @@ use smalti_base::id::{Digest, StreamId};
 use smalti_base::schema::{Fit, Schema};
 use smalti_base::{schema, wire};
 
-use crate::protocol::streams::Criteria;
+use crate::streams::Criteria;
 
 /// One item of a stream.
 ///
@@ -17,7 +17,7 @@ use crate::protocol::streams::Criteria;
 /// [`Raw`] travels as it is. Other types may be encoded by hand:
 ///
 /// ```
-/// use smalti_core::datum::{Datum, DecodeError, EncodeError};
+/// use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
 /// use smalti_base::id::Digest;
 /// use bytes::{BufMut, Bytes, BytesMut};
 ///
@@ -154,7 +154,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
 ///
 /// # Errors
 /// [`DecodeError`] where it cannot be read.
-pub(crate) fn decode_by<D: Datum>(bytes: Bytes, writer: Option<&Schema>) -> Result<D, DecodeError> {
+pub fn decode_by<D: Datum>(bytes: Bytes, writer: Option<&Schema>) -> Result<D, DecodeError> {
     match writer {
         None => D::decode(bytes),
         Some(writer) => D::decode_as(bytes, writer),

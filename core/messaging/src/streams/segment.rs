@@ -265,12 +265,12 @@ pub struct DatumTooLarge {
 
 /// What a segment says of itself before its messages.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Header {
+pub struct Header {
     /// The sequence number of its first message.
-    pub(crate) first: u64,
-    pub(crate) count: u32,
+    pub first: u64,
+    pub count: u32,
     /// The producer's wall clock when it was begun.
-    pub(crate) at: WallTime,
+    pub at: WallTime,
 }
 
 impl Header {
@@ -278,7 +278,7 @@ impl Header {
     ///
     /// # Panics
     /// Where it is shorter than its header.
-    pub(crate) fn of(frame: &[u8]) -> Self {
+    pub fn of(frame: &[u8]) -> Self {
         Self::read(&mut &frame[FRAME_HEADER_LEN..])
     }
 
@@ -299,7 +299,7 @@ pub fn marker(first: u64, marker: &Marker) -> Bytes {
 }
 
 /// A frame that says something else in place of messages.
-pub(crate) fn without_messages(first: u64, at: WallTime, said: &impl Serialize) -> Bytes {
+pub fn without_messages(first: u64, at: WallTime, said: &impl Serialize) -> Bytes {
     let mut out = BytesMut::new();
     let writer = SegmentWriter::begin(&mut out, first, at);
     // It is of types that all have an encoding.
@@ -310,7 +310,7 @@ pub(crate) fn without_messages(first: u64, at: WallTime, said: &impl Serialize) 
 }
 
 /// Whether `frame` (without the frame's length) says that it has messages.
-pub(crate) fn has_messages(frame: &Chunks) -> bool {
+pub fn has_messages(frame: &Chunks) -> bool {
     frame.remaining() >= HEADER_LEN && Header::read(&mut frame.peek()).count > 0
 }
 
@@ -333,7 +333,7 @@ pub fn parse_marker(frame: &[u8]) -> Result<Option<(u64, Marker)>, SegmentError>
 }
 
 /// One frame with the messages of several, of which each follows right upon the one before. All are complete, and not selected.
-pub(crate) fn join<'a>(frames: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes {
+pub fn join<'a>(frames: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes {
     const BODY: usize = FRAME_HEADER_LEN + HEADER_LEN;
     let len = frames.clone().map(<[u8]>::len).sum();
     let mut out = BytesMut::with_capacity(len);
@@ -350,7 +350,7 @@ pub(crate) fn join<'a>(frames: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes 
 }
 
 /// The messages of a segment with these sequence numbers, as a frame of their own. `None` where `frame` (without the frame's length) is no segment.
-pub(crate) fn cut(frame: Bytes, sequences: Range<u64>) -> Option<Bytes> {
+pub fn cut(frame: Bytes, sequences: Range<u64>) -> Option<Bytes> {
     let mut segment = Segment::parse(frame).ok()?;
     let mut out = BytesMut::new();
     let mut writer = SegmentWriter::begin(&mut out, sequences.start, segment.at());
@@ -368,7 +368,7 @@ pub(crate) fn cut(frame: Bytes, sequences: Range<u64>) -> Option<Bytes> {
 }
 
 /// The segments in these bytes, which this node has written: they end with the first frame that is none.
-pub(crate) fn segments(frames: impl IntoIterator<Item = Bytes>) -> impl Iterator<Item = Segment> {
+pub fn segments(frames: impl IntoIterator<Item = Bytes>) -> impl Iterator<Item = Segment> {
     let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
     frames.into_iter().for_each(|frame| buffer.push(frame));
     std::iter::from_fn(move || Segment::parse(buffer.next_frame().ok()??).ok())
@@ -454,7 +454,7 @@ impl Segment {
     }
 
     /// One without messages: the next one is `next`.
-    pub(crate) fn empty(next: u64) -> Self {
+    pub fn empty(next: u64) -> Self {
         Self {
             first: next,
             next,
@@ -523,7 +523,7 @@ impl Segment {
     }
 
     /// Copies its messages together, so that it no longer holds on to the packets that they have arrived in.
-    pub(crate) fn gather(&mut self) {
+    pub fn gather(&mut self) {
         let mut gathered = BytesMut::with_capacity(self.len());
         gathered.put(&mut self.messages);
         self.messages = gathered.freeze().into();

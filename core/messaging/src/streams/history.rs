@@ -28,10 +28,10 @@ const STORED_BYTES_MAX: u64 = 1 << 30;
 #[must_use]
 pub struct History {
     /// What it is called on disk; `None` where it is in memory.
-    pub(crate) name: Option<String>,
-    pub(crate) messages: u64,
-    pub(crate) age: Duration,
-    pub(crate) bytes: u64,
+    pub name: Option<String>,
+    pub messages: u64,
+    pub age: Duration,
+    pub bytes: u64,
 }
 
 impl History {
@@ -46,14 +46,14 @@ impl History {
     }
 
     /// What is kept for those who were sent a state, until they have caught up.
-    pub(crate) const fn beside_a_state() -> Self {
+    pub const fn beside_a_state() -> Self {
         Self::last(1_000_000).max_bytes(BYTES_MAX / 4)
     }
 
-    /// Keeps 1 GiB of messages on disk, in the node's [data directory](crate::NetworkBuilder::with_data_dir), under a name of up to 64 letters, digits, `-` and `_`, which belongs to one producer at a time. The
+    /// Keeps 1 GiB of messages on disk, in the node's data directory, under a name of up to 64 letters, digits, `-` and `_`, which belongs to one producer at a time. The
     /// producer has them again after a restart.
     ///
-    /// Messages are written every 100 ms; [`synced`](crate::streams::Producer::synced) waits for that. A crash takes those that were not written: consumers may have had some of
+    /// Messages are written every 100 ms; `synced` waits for that. A crash takes those that were not written: consumers may have had some of
     /// them. A disk that is too slow, full, or fails holds up the producer once 64 MiB wait for it.
     ///
     /// Whole files are dropped, of 16 MiB as a rule, so that there may be some more than the limits say. Those of a history that is not used any more stay: stop the node and remove
@@ -74,7 +74,7 @@ impl History {
     }
 
     /// Whether the history can be called so on disk.
-    pub(crate) fn has_good_name(&self) -> bool {
+    pub fn has_good_name(&self) -> bool {
         let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         self.name
             .as_ref()
@@ -99,7 +99,7 @@ impl History {
 /// Where a consumer begins with each producer that it meets for the first time.
 ///
 /// All but [`Now`](Self::Now) reach back as far as the producer keeps what it has sent
-/// ([`with_history`](crate::streams::ProducerBuilder::with_history)), and begin with now where it keeps nothing.
+/// (`with_history`), and begin with now where it keeps nothing.
 ///
 /// Whatever the choice: where a subscription is lost, the next one to that producer goes on where it ended, as far as the producer's history reaches back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -109,7 +109,7 @@ pub enum Start {
     Now,
     /// With the last so many messages of each producer. Those count too that the consumer's criteria do not choose.
     Last(u64),
-    /// Where another consumer stood, as its [`position`](crate::streams::Consumer::position) says. Of producers that it had not met: with all that they
+    /// Where another consumer stood, as its `position` says. Of producers that it had not met: with all that they
     /// keep.
     After(Position),
     /// With all that each producer keeps.
@@ -130,7 +130,7 @@ impl Position {
     }
 
     /// The consumer now stands here with `producer`.
-    pub(crate) fn set(&mut self, producer: PeerId, place: Place) {
+    pub fn set(&mut self, producer: PeerId, place: Place) {
         self.0.insert(producer, place);
     }
 

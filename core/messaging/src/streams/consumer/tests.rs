@@ -5,8 +5,8 @@ use smalti_base::Machine as _;
 use smalti_base::time::Duration;
 
 use super::*;
-use crate::protocol::streams::ProducerInstance;
-use crate::protocol::streams::history::Position;
+use crate::streams::ProducerInstance;
+use crate::streams::history::Position;
 
 const LIFE: ProducerInstance = ProducerInstance::from_bytes([2; 32]);
 

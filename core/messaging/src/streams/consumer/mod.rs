@@ -211,7 +211,7 @@ pub enum Event {
         peer: PeerId,
     },
     /// All that the producer had kept for this consumer has arrived at this node, or it keeps nothing: what comes now is new. Some of it may still wait to be taken. It is told after each
-    /// subscription that was to begin in the past: all but the first to a producer, where the consumer starts with [`Now`](crate::streams::Start::Now).
+    /// subscription that was to begin in the past: all but the first to a producer, where the consumer starts with `Now`.
     Live {
         /// The producer.
         peer: PeerId,

@@ -200,7 +200,7 @@ impl Offered {
     }
 
     /// As they are in an entry; `None` where there are none.
-    pub(crate) fn to_bytes(&self) -> Option<Bytes> {
+    pub fn to_bytes(&self) -> Option<Bytes> {
         let bytes = wire::encode(self).expect("a map of ids can always be encoded");
         (!self.0.is_empty()).then(|| bytes.into())
     }

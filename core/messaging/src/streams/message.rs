@@ -181,7 +181,7 @@ mod tests {
     use smalti_base::wire;
 
     use super::*;
-    use crate::protocol::streams::criteria::CRITERIA_LEN_MAX;
+    use crate::streams::criteria::CRITERIA_LEN_MAX;
 
     #[test]
     fn the_longest_handshake_messages_fit_their_limit() {
