@@ -23,14 +23,11 @@ pub mod protocol;
 pub mod runtime;
 #[doc(hidden)]
 pub mod select;
-#[cfg(feature = "testing")]
-pub mod testing;
 pub mod watch;
 pub mod witness;
 
 pub use buggify::buggify;
 pub use bytes::Bytes;
-pub use smalti_messaging::datum::{Datum, Raw};
 pub use node::collections::declare::{
     CollectionDef, ConsumerOf, ProducerOf, ReaderDef, ReaderDef as CollectionReader, ReaderOf,
     StreamConsumer, StreamDef, StreamProducer, WriterDef, WriterDef as CollectionWriter, WriterOf,
@@ -43,8 +40,8 @@ pub use smalti_base::id::{
     Digest, FunctionId, GroupId, NetworkId, PeerId, SecretKey, StoreId, StreamId, Tag, UniqueId,
 };
 pub use smalti_base::{id, tag, time, unique_id};
-
-pub use crate::protocol::keys::GroupKey;
+pub use smalti_consensus::keys::GroupKey;
+pub use smalti_messaging::datum::{Datum, Raw};
 pub use smalti_messaging::streams::Criteria;
 
 /// The node: entry point, identity, links.
@@ -86,11 +83,14 @@ pub mod tickets {
 /// Typed messages, from producers to the consumers that find them.
 pub mod streams {
     pub use smalti_base::schema::Difference;
+    pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};
+    pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
+    pub use smalti_messaging::streams::criteria::{Field, Value};
+    pub use smalti_messaging::streams::history::{History, Position, Start};
+    pub use smalti_messaging::streams::producer::Event as ProducerEvent;
+    pub use smalti_messaging::streams::segment::DATUM_LEN_MAX;
+    pub use smalti_messaging::streams::{Backoff, BackoffError, Criteria, CriteriaError, Refusal};
 
-    pub use smalti_messaging::datum::Datum;
-    pub use smalti_messaging::datum::DecodeError;
-    pub use smalti_messaging::datum::EncodeError;
-    pub use smalti_messaging::datum::Raw;
     pub use crate::node::discovery::EventsLagged;
     pub use crate::node::streams::{
         Consumer, ConsumerBuilder, ConsumerError, Events, Fold, Keyed, Latest, Meta, NotSynced,
@@ -99,35 +99,29 @@ pub mod streams {
         View, ViewBuilder, When,
     };
     pub use crate::node::{HistoryReport, StreamReport, UnreadReport};
-    pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
-    pub use smalti_messaging::streams::criteria::Field;
-    pub use smalti_messaging::streams::criteria::Value;
-    pub use smalti_messaging::streams::history::History;
-    pub use smalti_messaging::streams::history::Position;
-    pub use smalti_messaging::streams::history::Start;
-    pub use smalti_messaging::streams::producer::Event as ProducerEvent;
-    pub use smalti_messaging::streams::segment::DATUM_LEN_MAX;
-    pub use smalti_messaging::streams::Backoff;
-    pub use smalti_messaging::streams::BackoffError;
-    pub use smalti_messaging::streams::Criteria;
-    pub use smalti_messaging::streams::CriteriaError;
-    pub use smalti_messaging::streams::Refusal;
 }
 
 /// Calls from one node to another: request and reply, and jobs that are handed out.
 pub mod functions {
+    pub use smalti_messaging::functions::{Key, PAYLOAD_LEN_MAX, Refusal};
+
     pub use crate::node::FunctionReport;
     pub use crate::node::functions::{
         CallContext, CallError, Caller, CallerBuilder, DispatchError, Dispatcher,
         DispatcherBuilder, Functions, Handler, HandlerBuilder, HandlerError, Never, Replies,
     };
-    pub use smalti_messaging::functions::Key;
-    pub use smalti_messaging::functions::PAYLOAD_LEN_MAX;
-    pub use smalti_messaging::functions::Refusal;
 }
 
 /// Groups of nodes that agree on one history of commands.
 pub mod groups {
+    pub use smalti_consensus::bonds::{BondState, Config as BondsConfig, Refusal};
+    pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
+    pub use smalti_consensus::{
+        ApplyContext, Config as ConsensusConfig, ConfigError, CreationRule, Difference, Generation,
+        Index, LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role,
+        Term, Version,
+    };
+
     pub use crate::node::groups::{
         Backup, BackupError, Bond, Bonds, CommandError, Committed, Condition, Consistency,
         Discarded, Executed, GenerationChange, Group, GroupBuilder, GroupEvent, GroupStatus,
@@ -137,13 +131,6 @@ pub mod groups {
     };
     pub use crate::node::streams::Events;
     pub use crate::node::{GroupReport, OperationError};
-    pub use crate::protocol::bonds::{BondState, Config as BondsConfig, Refusal};
-    pub use crate::protocol::consensus::{
-        ApplyContext, Config as ConsensusConfig, ConfigError, CreationRule, Difference, Generation,
-        Index, LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role,
-        Term, Version,
-    };
-    pub use crate::protocol::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
 }
 
 /// Collections that all nodes have in common: what one writes, all read.
@@ -174,6 +161,7 @@ pub mod groups {
 /// ```
 pub mod collections {
     pub use smalti_base::id::StoreId;
+    pub use smalti_consensus::Version;
 
     pub use crate::node::collections::declare::{
         CollectionDef, ReaderDef, ReaderDef as CollectionReader, WriterDef,
@@ -191,7 +179,6 @@ pub mod collections {
         Batch, Cell, Collection, Inserted, Key, Map, MapChange, Once, OutOfBounds, PriorityQueue,
         QueueChange, Results, SchemaConflict, Set, SetChange, Ticket, Value, Vec, VecChange,
     };
-    pub use crate::protocol::consensus::Version;
 }
 
 pub use node::{leases, metrics};

@@ -3,8 +3,7 @@
 use std::cell::Cell;
 
 use smalti_base::id::{Digest, GroupId};
-
-use crate::protocol::consensus::Version;
+use smalti_consensus::Version;
 
 /// The state that a member of a group has come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,8 +12,8 @@ use smalti_base::Machine;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::Side;
-use smalti_core::protocol::bonds::{Bonds, Config, Event, Input, LinkId, Output};
-use smalti_core::protocol::keys::{GroupKey, WriteAccess};
+use smalti_consensus::bonds::{Bonds, Config, Event, Input, LinkId, Output};
+use smalti_consensus::keys::{GroupKey, WriteAccess};
 
 use crate::Seed;
 use crate::script::Script;

@@ -11,10 +11,10 @@ mod hostile;
 
 use group::{Group, Setup};
 use smalti_base::time::Duration;
-use smalti_core::protocol::consensus::{
+use smalti_consensus::testing::{Rules, without_decider};
+use smalti_consensus::{
     Config, CreationRule, Input, LeadershipPreference, StorageClass, Surroundings,
 };
-use smalti_core::testing::{Rules, without_decider};
 
 use crate::Seed;
 use crate::script::Script;

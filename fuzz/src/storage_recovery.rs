@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use smalti::storage::RedbStorage;
 use smalti_base::id::{Digest, GroupId, Incarnation, SecretKey};
-use smalti_core::protocol::consensus::{
+use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Payload,
     Position, Recovered, Runs, Sequence, SessionId, StagedChunk, Storage, StorageError, Term,
     Write,

@@ -19,28 +19,20 @@ use smalti_base::wire::{
     FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, HelloContext, NetworkSecret, PeerAddr, Side,
     WIRE_VERSIONS, append_frame, decode, encode,
 };
-use smalti_core::protocol::consensus::{
-    self, Batch, Charter, CommandsBuilder, Entry, Envelope, Generation, Index, Member, Payload,
-    Rules, Run, Sequence, SessionId, Term,
+use smalti_consensus as consensus;
+use smalti_consensus::{
+    Batch, Charter, CommandsBuilder, Entry, Envelope, Generation, Index, Member, Payload, Rules,
+    Run, Sequence, SessionId, Term,
 };
-use smalti_messaging::streams::segment::DatumTooLarge;
-use smalti_messaging::streams::segment::Progress;
-use smalti_messaging::streams::segment::Segment;
-use smalti_messaging::streams::segment::SegmentWriter;
-use smalti_messaging::streams::segment::marker;
-use smalti_messaging::streams::segment::parse_marker;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::ConsumerNumber;
-use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::Marker;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::Refusal;
-use smalti_messaging::streams::Reply;
-use smalti_messaging::streams::Subscribe;
-use smalti_messaging::streams::SubscribeFrom;
 use smalti_discovery::{
     Aged, Catalog, EntryId, Fingerprint, Message, PeerEntry, Priority, SignedPeerEntry, StreamInfo,
     SyncMessage, VerifiedEntry,
+};
+use smalti_messaging::streams::segment::{
+    DatumTooLarge, Progress, Segment, SegmentWriter, marker, parse_marker,
+};
+use smalti_messaging::streams::{
+    Beginning, ConsumerNumber, Criteria, Marker, Place, Refusal, Reply, Subscribe, SubscribeFrom,
 };
 
 use crate::script::Script;

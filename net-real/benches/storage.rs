@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use smalti::storage::{OsDisk, RedbStorage};
 use smalti_base::id::{GroupId, Incarnation, SecretKey};
-use smalti_core::protocol::consensus::{
+use smalti_consensus::{
     Batch, CommandsBuilder, Entry, HardState, Index, Payload, Runs, Sequence, SessionId, Storage,
     Term, Write,
 };

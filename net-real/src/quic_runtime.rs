@@ -17,10 +17,10 @@ use rustls::crypto::ring::{self as cryptography, cipher_suite, kx_group};
 use rustls::time_provider::DefaultTimeProvider;
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
+use smalti_consensus::StorageError;
 use smalti_core::discovery::HostAddr;
 use smalti_core::metrics::Metrics;
 use smalti_core::network::{Backend, Provides, World};
-use smalti_core::protocol::consensus::StorageError;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Disk, Endpoint, EndpointConfig,
     Entropy, Nearby, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,

@@ -12,11 +12,11 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::Machine;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
-use smalti_core::protocol::consensus::{
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::{
     ApplyContext, CallId, Config, Envelope, FrozenState, Identity, Input, LeadershipPreference,
     Output, RestoreError, Role, StateMachine,
 };
-use smalti_core::protocol::group::GroupMachine;
 
 const COMMAND: [u8; 64] = [7; 64];
 const MEMBERS: usize = 3;

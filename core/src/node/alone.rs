@@ -13,10 +13,10 @@ use std::task::{Context, Poll, Waker};
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::{Alpn, CloseCode};
+use smalti_consensus::StorageError;
+use smalti_consensus::raft::InMemoryStorage;
 
 use super::{Backend, Network, NetworkBuilder};
-use crate::protocol::consensus::StorageError;
-use crate::protocol::raft::InMemoryStorage;
 use crate::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Connection, DialError, Disk, DiskFile, Endpoint,
     EndpointConfig, Entropy, OpenStore, Spawner, Stores, Transport,

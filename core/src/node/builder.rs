@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use smalti_base::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::wire::NetworkSecret;
+use smalti_consensus::bonds;
 use smalti_discovery::{BootstrapPeer, ConfigBuilder, Identity, LocalChange, OneOrMany};
 use tokio::sync::mpsc;
 
@@ -26,7 +27,6 @@ use super::streams::{self, Subscriptions};
 use super::tasks::Tasks;
 use super::tickets;
 use crate::network::{Backend, Provides, World};
-use crate::protocol::bonds;
 use crate::runtime::{Both, DirectoryKeys, EndpointConfig, Nearby, Presence, Runtime};
 
 /// Configures a node. What is not set keeps its default.

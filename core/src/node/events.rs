@@ -48,10 +48,11 @@ mod tests {
     use std::pin::Pin;
     use std::sync::Arc;
 
+    use smalti_consensus::Index;
+    use smalti_consensus::keys::GroupKey;
+
     use crate::collections::Map;
     use crate::node::alone::Alone;
-    use crate::protocol::consensus::Index;
-    use crate::protocol::keys::GroupKey;
 
     type Condition = Pin<Box<dyn Future<Output = bool>>>;
 

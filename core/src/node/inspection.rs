@@ -8,6 +8,7 @@ use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
 use smalti_base::schema::Difference;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
+use smalti_consensus::{Index, Role, Term};
 
 use super::connections::{Connections, LinkError, Listener};
 use super::discovery::Discovery;
@@ -17,7 +18,6 @@ use super::link::{Link, Protocol};
 use super::meters::{Direction, FunctionMetrics, Served, StreamMetrics};
 use super::streams::Streams;
 use super::tasks::Tasks;
-use crate::protocol::consensus::{Index, Role, Term};
 
 /// The most that is told and taken in of one node: groups, streams, functions, names and consumers together.
 const REPORTS_MAX: usize = 10_000;

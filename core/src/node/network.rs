@@ -7,6 +7,7 @@ use std::sync::Arc;
 use smalti_base::id::{GroupId, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, PeerAddr};
+use smalti_consensus::StorageError;
 use tokio_util::sync::CancellationToken;
 
 use super::builder::NetworkBuilder;
@@ -24,7 +25,6 @@ use super::store::Store;
 use super::streams::Streams;
 use super::tasks::Tasks;
 use crate::network::{Backend, Provides, World};
-use crate::protocol::consensus::StorageError;
 use crate::runtime::{BindError, Endpoint};
 use crate::watch;
 
@@ -75,7 +75,7 @@ pub enum Error {
     BootstrapWithoutId(smalti_discovery::BootstrapPeer),
     /// The configuration of bonds makes no sense.
     #[error("the configuration of bonds: {0}")]
-    Bonds(#[from] crate::protocol::bonds::ConfigError),
+    Bonds(#[from] smalti_consensus::bonds::ConfigError),
     /// The data directory cannot be used.
     #[error("the data directory: {0}")]
     Storage(#[from] StorageError),

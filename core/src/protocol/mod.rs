@@ -12,11 +12,4 @@
 //! | what nodes show to be let in | [`tickets`] |
 //! | how packets go to peers behind routers | [`ways`] |
 
-pub mod bonds;
 pub mod collections;
-pub mod consensus;
-pub mod creation;
-pub mod group;
-pub mod keys;
-pub mod raft;
-mod replica;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use smalti_base::id::{NetworkId, SecretKey};
+use smalti_consensus::{Storage, StorageError};
 
 use super::{BoxFuture, Disk};
-use crate::protocol::consensus::{Storage, StorageError};
 
 /// Opens the node's durable store.
 pub trait Stores: Send + Sync + 'static {

@@ -8,15 +8,15 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_base::Machine as _;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
-use smalti_core::protocol::consensus::{
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::testing::{
+    Command, CommandId, Expected, Floor, Image, Ledger, Operation, Registers, Rules, Seen,
+    is_in_order,
+};
+use smalti_consensus::{
     CallId, CommandsBuilder, Config, CreationRule, Envelope, Event, Generation, Identity, Input,
     LeadershipPreference, Output, ReadId, Relay, Run, StopReason, StorageClass, StorageError,
     Write, WriteId,
-};
-use smalti_core::protocol::group::GroupMachine;
-use smalti_core::testing::{
-    Command, CommandId, Expected, Floor, Image, Ledger, Operation, Registers, Rules, Seen,
-    is_in_order,
 };
 
 /// Messages on their way; above, the oldest are lost.
@@ -498,7 +498,7 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use smalti_core::protocol::consensus::Index;
+    use smalti_consensus::Index;
 
     use super::*;
     use crate::raft::setup;

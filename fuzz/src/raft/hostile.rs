@@ -5,7 +5,7 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::Duration;
 use smalti_base::wire::{decode, encode};
-use smalti_core::protocol::consensus::{
+use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Batch, Certificate, Charter, Commands, CommandsBuilder,
     Configuration, CreationRule, Entry, Envelope, Generation, Hello, Index, Inquiry, Kept,
     LeadershipPreference, Manifest, Member, Merge, Message, Offer, Owner, Part, Payload, Position,

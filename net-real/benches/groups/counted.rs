@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use smalti::QuicRuntime;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::time::{Instant as NodeInstant, WallTime};
+use smalti_consensus::{Recovered, Storage, StorageError, Write};
 use smalti_core::network::Backend;
-use smalti_core::protocol::consensus::{Recovered, Storage, StorageError, Write};
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,
     Spawner, Stores, Transport,

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use redb::Database;
-use smalti_core::protocol::consensus::StorageError;
+use smalti_consensus::StorageError;
 
 use super::backend::Backend;
 use super::file::{JOURNAL_AT, Mark, StoreFile};

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use smalti_base::id::Digest;
-use smalti_core::protocol::consensus::StorageError;
+use smalti_consensus::StorageError;
 use smalti_core::runtime::{Disk, DiskFile};
 
 use super::guard::disk_error;

@@ -5,7 +5,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use smalti_core::protocol::consensus::StorageError;
+use smalti_consensus::StorageError;
 
 /// What the disk said first, where it failed. redb passes it on in one of many ways, or not at all.
 #[derive(Debug, Default)]

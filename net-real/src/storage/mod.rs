@@ -41,7 +41,7 @@ use std::sync::Arc;
 pub use os_disk::OsDisk;
 pub use redb_storage::RedbStorage;
 use smalti_base::id::{NetworkId, SecretKey};
-use smalti_core::protocol::consensus::StorageError;
+use smalti_consensus::StorageError;
 
 use crate::runtime::{Disk, OpenStore};
 

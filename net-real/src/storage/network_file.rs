@@ -6,7 +6,7 @@
 use std::io;
 
 use smalti_base::id::NetworkId;
-use smalti_core::protocol::consensus::StorageError;
+use smalti_consensus::StorageError;
 use smalti_core::runtime::Disk;
 
 use super::guard::disk_error;

@@ -6,11 +6,11 @@ use std::{fmt, io};
 
 use redb::ReadableTable;
 use smalti_base::id::{GroupId, SecretKey};
-use smalti_core::Bytes;
-use smalti_core::protocol::consensus::{
+use smalti_consensus::raft::Outline;
+use smalti_consensus::{
     Entry, Index, Manifest, Payload, Recovered, Snapshot, Storage, StorageError, Write,
 };
-use smalti_core::protocol::raft::Outline;
+use smalti_core::Bytes;
 use smalti_core::runtime::{Disk, OpenStore};
 
 use super::engine::Engine;

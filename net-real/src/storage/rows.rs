@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId};
 use smalti_base::wire;
-use smalti_core::protocol::consensus::{HardState, Index, StorageError};
+use smalti_consensus::{HardState, Index, StorageError};
 
 use super::guard::Failure;
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use smalti::network::Error;
-use smalti::protocol::consensus::StorageError;
 use smalti::{Network, NetworkBuilder, SecretKey};
+use smalti_consensus::StorageError;
 
 /// A directory that is removed when the test ends.
 struct Scratch(PathBuf);

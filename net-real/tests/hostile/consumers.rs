@@ -11,16 +11,12 @@ use smalti::streams::{Criteria, Datum, History, Raw};
 use smalti::{Network, Producer};
 use smalti_base::wire::{FrameBuffer, VersionRange, decode, encode_frame};
 use smalti_core::network::CloseCode;
-use smalti_messaging::streams::segment::Segment;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::ConsumerNumber;
-use smalti_messaging::streams::HANDSHAKE_LEN_MAX;
-use smalti_messaging::streams::Refusal;
-use smalti_messaging::streams::Reply;
-use smalti_messaging::streams::STREAMS_ALPN;
-use smalti_messaging::streams::Subscribe;
-use smalti_messaging::streams::SubscribeFrom;
 use smalti_core::runtime::{BiStream, Connection, StreamError};
+use smalti_messaging::streams::segment::Segment;
+use smalti_messaging::streams::{
+    Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Refusal, Reply, STREAMS_ALPN, Subscribe,
+    SubscribeFrom,
+};
 
 use crate::by_hand::{Dialer, NETWORK, loopback, write};
 

@@ -14,16 +14,16 @@ use smalti_base::Machine;
 use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{FrameBuffer, HELLO_LEN_MAX, Hello, Side, WIRE_VERSIONS, encode_frame};
+use smalti_consensus::bonds::{
+    Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, Output, decode,
+};
+use smalti_consensus::keys::WriteAccess;
+use smalti_consensus::{Append, Envelope, Message, Run, VoteRequest};
 use smalti_core::discovery::{Config, GroupInfo, PeerAddr, PeerEntry};
 use smalti_core::groups::{
     BondState, BondsConfig, Cursor, Group, GroupStatus, Index, NoOp, Term, WriteKey,
 };
 use smalti_core::network::CloseCode;
-use smalti_core::protocol::bonds::{
-    Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, Output, decode,
-};
-use smalti_core::protocol::consensus::{Append, Envelope, Message, Run, VoteRequest};
-use smalti_core::protocol::keys::WriteAccess;
 use smalti_core::runtime::{
     BiStream, Connection, ConnectionError, Endpoint, EndpointConfig, RecvStream, SendStream,
     Transport,

@@ -10,9 +10,9 @@ use std::task::{Context, Poll, ready};
 
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
+use smalti_consensus::StorageError;
 use smalti_core::discovery::HostAddr;
 use smalti_core::network::Backend;
-use smalti_core::protocol::consensus::StorageError;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Endpoint, EndpointConfig, Entropy,
     Nearby, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,

@@ -10,10 +10,8 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::SinkExt;
 use smalti_base::id::Digest;
-use smalti_messaging::datum::Datum;
-use smalti_messaging::datum::DecodeError;
-use smalti_messaging::datum::EncodeError;
 use smalti_core::streams::ConsumerEvent;
+use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
 use smalti_sim::Simulation;
 
 /// The number that cannot be decoded.

@@ -1,6 +1,6 @@
 //! States that matter and are seldom reached.
 
-use smalti_core::protocol::consensus::StorageError;
+use smalti_consensus::StorageError;
 
 pub(super) const UNKNOWN: &str = "nobody knows what became of a command";
 pub(super) const DURABLE: &str = "the group was durable";

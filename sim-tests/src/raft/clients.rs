@@ -7,10 +7,10 @@ use bytes::Bytes;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
-use smalti_core::protocol::consensus::{
+use smalti_consensus::testing::{Command, CommandId, Floor, Ledger, Operation, value_of};
+use smalti_consensus::{
     CallId, CommandsBuilder, Generation, Index, Input, Outcome, ReadError, ReadId, Version,
 };
-use smalti_core::testing::{Command, CommandId, Floor, Ledger, Operation, value_of};
 use smalti_sim::rng::{Streams, below, chance, exponential};
 use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};

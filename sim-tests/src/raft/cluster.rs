@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use smalti_base::id::GroupId;
 use smalti_base::unique_id;
-use smalti_core::protocol::consensus::{
+use smalti_consensus::group::{GroupMachine, Reply};
+use smalti_consensus::testing::{Expected, Ledger, Registers, Rules, Seen};
+use smalti_consensus::{
     CallId, Config, CreationRule, Discarded, Envelope, Event, Generation, Identity, Input,
     LeadershipPreference, Member, Message, Outcome, Output, ReadError, Rejection, Relay,
     StopReason, StorageClass, StorageError, Surroundings, Vote,
 };
-use smalti_core::protocol::group::{GroupMachine, Reply};
-use smalti_core::testing::{Expected, Ledger, Registers, Rules, Seen};
 use smalti_sim::bare::{Context, Environment, World};
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;

@@ -2,7 +2,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use smalti_core::protocol::consensus::{
+use smalti_consensus::{
     AppendOutcome, Batch, Commands, Configuration, Entry, Envelope, Input, Kept, Manifest, Merge,
     Message, Payload, Vote, VoteRequest,
 };

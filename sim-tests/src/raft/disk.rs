@@ -4,10 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::consensus::{
-    Input, Recovered, StorageClass, StorageError, Write, WriteId,
-};
-use smalti_core::testing::Image;
+use smalti_consensus::testing::Image;
+use smalti_consensus::{Input, Recovered, StorageClass, StorageError, Write, WriteId};
 use smalti_sim::rng::{below, between};
 
 /// The disk.

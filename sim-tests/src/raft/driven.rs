@@ -6,12 +6,12 @@ use std::time::Duration;
 use smalti_base::Machine;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::Instant;
-use smalti_core::protocol::consensus::{
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::testing::Registers;
+use smalti_consensus::{
     AppendOutcome, Envelope, Generation, Index, Input, Member, Message, Output, ReadId, Relay, Run,
     Term, Vote,
 };
-use smalti_core::protocol::group::GroupMachine;
-use smalti_core::testing::Registers;
 
 /// A machine and its driver.
 pub(super) struct Driven {
@@ -234,8 +234,8 @@ impl Machine for Driven {
 mod tests {
     use smalti_base::id::GroupId;
     use smalti_base::unique_id;
-    use smalti_core::protocol::consensus::{Identity, LeadershipPreference};
-    use smalti_core::testing::{Rules, without_decider};
+    use smalti_consensus::testing::{Rules, without_decider};
+    use smalti_consensus::{Identity, LeadershipPreference};
     use smalti_sim::NodeIndex;
     use smalti_sim::rng::Streams;
 

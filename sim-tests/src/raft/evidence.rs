@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::{Incarnation, PeerId};
-use smalti_core::protocol::consensus::{
+use smalti_consensus::{
     AppendOutcome, Configuration, Generation, Index, Member, Message, Payload, ReadId, Role, Run,
     Status, Term,
 };

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::Incarnation;
-use smalti_core::protocol::consensus::Envelope;
-use smalti_core::protocol::group::{Former, Reply};
+use smalti_consensus::Envelope;
+use smalti_consensus::group::{Former, Reply};
 use smalti_sim::NodeIndex;
 
 use super::driven::Driven;

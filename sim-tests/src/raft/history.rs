@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use smalti_core::protocol::consensus::{Generation, Index};
-use smalti_core::testing::{Command, CommandId, Ledger, Operation, value_of};
+use smalti_consensus::testing::{Command, CommandId, Ledger, Operation, value_of};
+use smalti_consensus::{Generation, Index};
 use smalti_sim::history::{ClientId, History};
 use smalti_sim::linearizability::{Checker, Model, Verdict};
 use smalti_sim::time::SimTime;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::consensus::{Envelope, Input};
+use smalti_consensus::{Envelope, Input};
 use smalti_sim::NodeIndex;
 use smalti_sim::rng::chance;
 use smalti_sim::time::SimTime;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::consensus::{Config, CreationRule, LeadershipPreference, StorageClass};
-use smalti_core::testing::without_decider;
+use smalti_consensus::testing::without_decider;
+use smalti_consensus::{Config, CreationRule, LeadershipPreference, StorageClass};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, FaultPlan, FaultSchedule, Latency, LinkFaults};
 use smalti_sim::rng::{MILLION, Streams, below, between, chance};

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
-use smalti_core::protocol::consensus::{
+use smalti_consensus::testing::{Command, CommandId, Ledger, Recorded as _, Registers, value_of};
+use smalti_consensus::{
     Configuration, Envelope, Generation, Index, Inquiry, Member, Message, Position, Recovery, Role,
     Version, Vote,
 };
-use smalti_core::testing::{Command, CommandId, Ledger, Recorded as _, Registers, value_of};
 use smalti_sim::NodeIndex;
 
 use super::disk::Disk;

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::consensus::{Member, Run};
-use smalti_core::testing::Image;
+use smalti_consensus::testing::Image;
+use smalti_consensus::{Member, Run};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::rng::{Streams, below, between, chance};

@@ -1,7 +1,7 @@
 //! Members that were started with other settings than the rest.
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::consensus::Config;
+use smalti_consensus::Config;
 use smalti_sim::rng::{below, chance};
 
 /// In so many of a million runs each member has settings of its own, at each start others.

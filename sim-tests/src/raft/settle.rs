@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::consensus::{
+use smalti_consensus::testing::Recorded as _;
+use smalti_consensus::{
     CallId, Configuration, CreationRule, Generation, Index, LeadershipPreference, Member, Payload,
 };
-use smalti_core::testing::Recorded as _;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::rng::{below, chance};

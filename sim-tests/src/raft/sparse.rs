@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::consensus::{CallId, Generation, LeadershipPreference, Status, Term};
+use smalti_consensus::{CallId, Generation, LeadershipPreference, Status, Term};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::{below, chance};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::protocol::consensus::{Config, CreationRule, StorageClass};
+use smalti_consensus::{Config, CreationRule, StorageClass};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};

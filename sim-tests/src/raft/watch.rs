@@ -3,10 +3,8 @@
 use std::ops::Deref;
 
 use smalti_base::id::PeerId;
-use smalti_core::protocol::consensus::{
-    CallId, Outcome, Phase, Position, ReadId, Role, Status, Term, Version,
-};
-use smalti_core::testing::{Ledger, Seen};
+use smalti_consensus::testing::{Ledger, Seen};
+use smalti_consensus::{CallId, Outcome, Phase, Position, ReadId, Role, Status, Term, Version};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 

@@ -12,9 +12,8 @@ use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map, Value, WriteError};
 use smalti_core::groups::{CommandError, ConsensusConfig, GroupKey, StateMachine, Storage};
+use smalti_core::{Network, Strong};
 use smalti_messaging::datum::Datum;
-use smalti_core::Network;
-use smalti_core::Strong;
 
 use super::told::{Place, Said};
 

@@ -3,8 +3,8 @@
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::GroupId;
-use smalti_core::protocol::consensus::{Storage, StorageError, Write};
-use smalti_core::protocol::raft::InMemoryStorage;
+use smalti_consensus::raft::InMemoryStorage;
+use smalti_consensus::{Storage, StorageError, Write};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;
 

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti::storage::RedbStorage;
-use smalti_core::protocol::consensus::{Storage, StorageError};
+use smalti_consensus::{Storage, StorageError};
 use smalti_sim::disk::{DiskFaults, SimDisk};
 use smalti_sim::rng::Streams;
 

@@ -3,9 +3,7 @@
 use bytes::Bytes;
 use rand::RngExt;
 use smalti_base::id::GroupId;
-use smalti_core::protocol::consensus::{
-    Index, Position, StagedChunk, Storage, StorageError, Term, Write,
-};
+use smalti_consensus::{Index, Position, StagedChunk, Storage, StorageError, Term, Write};
 use smalti_sim::disk::DiskFaults;
 
 use crate::crashes::Run;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use smalti::storage::RedbStorage;
 use smalti_base::id::{GroupId, SecretKey};
-use smalti_core::protocol::consensus::{Recovered, Storage, StorageError};
+use smalti_consensus::{Recovered, Storage, StorageError};
 use smalti_sim::disk::SimDisk;
 
 /// The file of the store.

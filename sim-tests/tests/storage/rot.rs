@@ -1,7 +1,7 @@
 //! Bits that change on the disk: found, or without effect.
 
 use rand::RngExt;
-use smalti_core::protocol::consensus::StorageError;
+use smalti_consensus::StorageError;
 
 use crate::crashes::Run;
 use crate::{Contents, DATABASE_AT, FILE, JOURNAL_AT, read};

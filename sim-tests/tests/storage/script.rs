@@ -6,12 +6,12 @@ use bytes::Bytes;
 use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
-use smalti_core::protocol::consensus::{
+use smalti_consensus::raft::StoreImage;
+use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Member,
     Owner, Payload, Position, Run, Runs, Seal, Sequence, SessionId, StagedChunk, Term, Weight,
     Write,
 };
-use smalti_core::protocol::raft::StoreImage;
 
 use crate::Contents;
 

@@ -2,11 +2,11 @@
 
 use smalti_base::id::{Digest, StoreId};
 use smalti_base::time::Duration;
+use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
+use smalti_consensus::{Config, CreationRule};
 
 use crate::node::groups::{COMMAND_TIMEOUT, Storage};
 use crate::node::tickets::{TicketValidator, Validators};
-use crate::protocol::consensus::{Config, CreationRule};
-use crate::protocol::keys::{GroupKey, WriteKey, WriteVerifier};
 
 /// How this node keeps a collection. Nodes may differ, and each may be restarted with other settings while the others go on, but for
 /// these: all must give the same secrets, or the verifier in place of the write secret, else they have different collections; and
@@ -259,12 +259,13 @@ impl CollectionConfig {
 mod tests {
     use std::sync::Arc;
 
+    use smalti_consensus::keys::WriteKeyMismatch;
+
     use super::*;
     use crate::node::alone::Alone;
     use crate::node::collections::OpenError;
     use crate::node::groups::JoinError;
     use crate::protocol::collections::Cell;
-    use crate::protocol::keys::WriteKeyMismatch;
 
     #[test]
     fn who_knows_the_verifier_of_the_write_secret_alone_opens_readers() {

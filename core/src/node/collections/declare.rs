@@ -3,12 +3,12 @@
 use std::future::Future;
 
 use smalti_base::id::{StoreId, StreamId};
+use smalti_messaging::datum::Datum;
 
 use super::config::CollectionConfig;
 use super::error::OpenError;
 use super::handle::{Reader, Writer};
 use super::opened::{Role, open};
-use smalti_messaging::datum::Datum;
 use crate::node::Network;
 use crate::node::streams::{Consumer, ConsumerBuilder, Producer, ProducerBuilder};
 use crate::protocol::collections::Collection;

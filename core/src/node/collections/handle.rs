@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use smalti_base::id::{PeerId, StoreId};
+use smalti_consensus::{RestoreError, Version};
 
 use super::changes::Changes;
 use super::error::{OpenError, WriteError};
@@ -20,7 +21,6 @@ use crate::node::groups::{
     CommandError, Discarded, Executed, GroupEvent, GroupStatus, QueryError, Snapshot as _,
 };
 use crate::protocol::collections::{Batch, Collection, Results, Ticket, collection};
-use crate::protocol::consensus::{RestoreError, Version};
 
 /// What a write gives: the version that it made, and what the operation gave.
 pub type Written<C, R> = Result<Executed<R>, WriteError<C>>;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use smalti_base::id::StoreId;
 use smalti_base::wire::DecodeError;
+use smalti_consensus::{CONDITIONS_SINCE, LeadershipPreference, Version};
 
 use super::changes::Follower;
 use super::config::CollectionConfig;
@@ -25,7 +26,6 @@ use crate::protocol::collections::{
     Batch, Collection, Machine, Operations, Outcome, Reply, Request, Results, SchemaConflict,
     Schemas, Types, Unwritable,
 };
-use crate::protocol::consensus::{CONDITIONS_SINCE, LeadershipPreference, Version};
 use crate::runtime::BoxFuture;
 
 /// The purpose that a collection is opened for.

@@ -9,10 +9,11 @@
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
+use smalti_consensus::Version;
+
 use super::view::Seen;
 use crate::node::watched::Watched;
 use crate::protocol::collections::{Machine, Schemas};
-use crate::protocol::consensus::Version;
 
 /// The contents of a collection, for all handles of a node.
 pub(super) struct SharedSnapshot {
@@ -188,10 +189,10 @@ mod tests {
 
     use serde::{Deserialize, Serialize};
     use smalti_base::id::Digest;
+    use smalti_consensus::{Generation, Index};
 
     use super::*;
     use crate::protocol::collections::{Batch, Map, Outcome, Value};
-    use crate::protocol::consensus::{Generation, Index};
 
     static CLONES: AtomicU64 = AtomicU64::new(0);
 

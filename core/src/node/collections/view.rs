@@ -3,8 +3,9 @@
 use std::fmt;
 use std::ops::Deref;
 
+use smalti_consensus::Version;
+
 use crate::protocol::collections::{Collection, Frozen, Machine};
-use crate::protocol::consensus::Version;
 
 /// The contents of a collection at one moment, unmoved by later writes. A clone costs nothing to speak of.
 ///

@@ -7,11 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use smalti_consensus::Version;
+
 use super::opened::Opened;
 use crate::node::groups::{self, Condition};
 use crate::node::watched::{Edge, Watched};
 use crate::protocol::collections::Collection;
-use crate::protocol::consensus::Version;
 
 /// Makes conditions on a collection.
 ///

@@ -2,17 +2,12 @@
 
 use bytes::Bytes;
 use smalti_base::id::Incarnation;
+use smalti_messaging::datum::{Datum, DecodeError};
+use smalti_messaging::functions::{Call, Message, PAYLOAD_LEN_MAX, Refusal, Types};
 
 use super::handle::Calls;
-use smalti_messaging::datum::Datum;
-use smalti_messaging::datum::DecodeError;
 use crate::node::connections::LinkError;
 use crate::node::link::{Link, LinkReceiver, LinkSender};
-use smalti_messaging::functions::Call;
-use smalti_messaging::functions::Message;
-use smalti_messaging::functions::PAYLOAD_LEN_MAX;
-use smalti_messaging::functions::Refusal;
-use smalti_messaging::functions::Types;
 
 /// The answer of a handler to a call.
 pub(super) enum Answer {

@@ -11,6 +11,10 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, FunctionId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::{Catalog, PeerEntry};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::balance::Balance;
+use smalti_messaging::functions::retries::{AfterLoss, Retries};
+use smalti_messaging::functions::{Call, Described, Key, Offered, Refusal, Repeats};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::attempt::{Answer, Sent};
@@ -19,20 +23,10 @@ use super::dispatcher::DispatcherBuilder;
 use super::error::{CallError, payload};
 use super::handle::{Calls, Functions, Shared};
 use super::handler::CallContext;
-use smalti_messaging::datum::Datum;
 use crate::node::connections::LinkError;
 use crate::node::meters::{FunctionMeter, Served};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Gate, TicketValidator, Validators};
-use smalti_messaging::functions::balance::Balance;
-use smalti_messaging::functions::retries::AfterLoss;
-use smalti_messaging::functions::retries::Retries;
-use smalti_messaging::functions::Call;
-use smalti_messaging::functions::Described;
-use smalti_messaging::functions::Key;
-use smalti_messaging::functions::Offered;
-use smalti_messaging::functions::Refusal;
-use smalti_messaging::functions::Repeats;
 
 /// How long a call may take, unless another time is set.
 const TIMEOUT: Duration = Duration::from_secs(30);

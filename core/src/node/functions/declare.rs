@@ -1,10 +1,10 @@
 //! Functions that are declared once and used by name.
 
 use smalti_base::id::{Digest, FunctionId};
+use smalti_messaging::datum::Datum;
 
 use super::caller::CallerBuilder;
 use super::handler::HandlerBuilder;
-use smalti_messaging::datum::Datum;
 use crate::node::Network;
 
 /// A function under the name of a type. [`function!`](crate::function) makes these.

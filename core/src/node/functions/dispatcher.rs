@@ -7,15 +7,14 @@ use std::task::{Context, Poll, ready};
 
 use futures_sink::Sink;
 use smalti_base::time::Duration;
+use smalti_messaging::datum::{Datum, EncodeError};
+use smalti_messaging::functions::PAYLOAD_LEN_MAX;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::PollSemaphore;
 
 use super::caller::{Caller, CallerBuilder};
 use super::error::{CallError, Unsendable, payload};
-use smalti_messaging::datum::Datum;
-use smalti_messaging::datum::EncodeError;
 use crate::node::tasks::Tasks;
-use smalti_messaging::functions::PAYLOAD_LEN_MAX;
 use crate::runtime::BoxFuture;
 
 /// Jobs that are handed out at a time, unless another number is given.

@@ -2,13 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::{Digest, FunctionId};
-
-use smalti_messaging::datum::Datum;
-use smalti_messaging::datum::DecodeError;
-use smalti_messaging::datum::EncodeError;
-use smalti_messaging::functions::FUNCTIONS_MAX;
-use smalti_messaging::functions::PAYLOAD_LEN_MAX;
-use smalti_messaging::functions::Refusal;
+use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
+use smalti_messaging::functions::{FUNCTIONS_MAX, PAYLOAD_LEN_MAX, Refusal};
 
 /// The error of a function that has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,6 +8,11 @@ use smalti_base::id::{Digest, FunctionId};
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_discovery::LocalChange;
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::outcomes::Outcomes;
+use smalti_messaging::functions::{
+    CALL_LEN_MAX, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, Offered, Refusal,
+};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -15,20 +20,12 @@ use super::caller::CallerBuilder;
 use super::error::HandlerError;
 use super::handler::HandlerBuilder;
 use super::serving::{Awaited, Incoming, Serve};
-use smalti_messaging::datum::Datum;
 use crate::node::connections::{Connections, Listener};
 use crate::node::discovery::{Discovery, Error as DiscoveryError};
 use crate::node::link::{Link, Protocol};
 use crate::node::meters::{FunctionMeters, FunctionMetrics};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gates;
-use smalti_messaging::functions::outcomes::Outcomes;
-use smalti_messaging::functions::CALL_LEN_MAX;
-use smalti_messaging::functions::FUNCTIONS_ALPN;
-use smalti_messaging::functions::FUNCTIONS_MAX;
-use smalti_messaging::functions::Message;
-use smalti_messaging::functions::Offered;
-use smalti_messaging::functions::Refusal;
 
 /// The pause after the catalog has not taken what the node serves.
 const ANNOUNCE_AGAIN_AFTER: Duration = Duration::from_secs(5);

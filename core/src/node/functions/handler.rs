@@ -8,13 +8,13 @@ use std::task::{Context, Poll, ready};
 use futures_core::Stream;
 use smalti_base::id::{FunctionId, PeerId};
 use smalti_base::time::Instant;
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::Key;
 
 use super::error::HandlerError;
 use super::handle::Functions;
 use super::serving::{Server, Settings};
-use smalti_messaging::datum::Datum;
 use crate::node::tickets::{TicketValidator, Validators};
-use smalti_messaging::functions::Key;
 
 /// Serves a function until it is dropped. Calls that were begun by then go on.
 #[must_use = "the function is served for as long as this is there"]

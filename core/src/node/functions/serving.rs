@@ -12,28 +12,22 @@ use futures_util::{StreamExt, stream};
 use smalti_base::id::{Digest, FunctionId, PeerId};
 use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, Instant};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::outcomes::{Known, Outcomes};
+use smalti_messaging::functions::{
+    Call, Described, Key, Message, PAYLOAD_LEN_MAX, Refusal, Repeats, Types,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::declare;
 use super::error::payload;
 use super::handle::{Calls, Functions};
 use super::handler::CallContext;
-use smalti_messaging::datum::Datum;
 use crate::node::connections::LinkError;
 use crate::node::link::{LinkReceiver, LinkSender};
 use crate::node::meters::{FunctionMeter, Served};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;
-use smalti_messaging::functions::outcomes::Known;
-use smalti_messaging::functions::outcomes::Outcomes;
-use smalti_messaging::functions::Call;
-use smalti_messaging::functions::Described;
-use smalti_messaging::functions::Key;
-use smalti_messaging::functions::Message;
-use smalti_messaging::functions::PAYLOAD_LEN_MAX;
-use smalti_messaging::functions::Refusal;
-use smalti_messaging::functions::Repeats;
-use smalti_messaging::functions::Types;
 use crate::runtime::BoxFuture;
 use crate::watch;
 

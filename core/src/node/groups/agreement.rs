@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
 use smalti_base::id::{Digest, PeerId};
-
-use crate::protocol::consensus::{Generation, Index};
+use smalti_consensus::{Generation, Index};
 
 /// So many states are kept in mind for each member.
 const KEPT: usize = 4;

@@ -9,6 +9,10 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, UniqueId};
 use smalti_base::time::WallTime;
 use smalti_base::wire;
+use smalti_consensus::{
+    BACKUPS_SINCE, FrozenState, Outcome, RestoreError, RestoreOutcome, RestoreStep,
+    StateMachine as _, Version,
+};
 use tokio::sync::oneshot;
 
 use super::calls::Outcomes;
@@ -16,10 +20,6 @@ use super::error::{QueryError, Stopped};
 use super::inbox::Event;
 use super::query::{Consistency, State};
 use super::registry::Groups;
-use crate::protocol::consensus::{
-    BACKUPS_SINCE, FrozenState, Outcome, RestoreError, RestoreOutcome, RestoreStep,
-    StateMachine as _, Version,
-};
 use crate::runtime::run_blocking;
 
 /// A file that holds a backup begins so.
@@ -399,8 +399,8 @@ mod tests {
     #[test]
     fn what_is_no_whole_backup_is_refused() {
         let version = Version {
-            generation: crate::protocol::consensus::Generation(Digest::from_bytes([1; 32])),
-            index: crate::protocol::consensus::Index(7),
+            generation: smalti_consensus::Generation(Digest::from_bytes([1; 32])),
+            index: smalti_consensus::Index(7),
         };
         let about = About {
             group: GroupId::from("prices"),

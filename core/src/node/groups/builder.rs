@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use smalti_base::time::Duration;
+use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
+use smalti_consensus::{Config, CreationRule, Position};
 
 use super::erased::Erased;
 use super::error::JoinError;
@@ -12,8 +14,6 @@ use super::join::{Joining, Storage};
 use super::machine::{NoOp, StateMachine};
 use super::registry::Groups;
 use crate::node::tickets::{TicketValidator, Validators};
-use crate::protocol::consensus::{Config, CreationRule, Position};
-use crate::protocol::keys::{GroupKey, WriteKey, WriteVerifier};
 
 /// Time that a command is tried for before it is given up, unless another is set.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, UniqueId};
 use smalti_base::schema::Difference;
 use smalti_base::wire;
+use smalti_consensus::{
+    ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, RestoreError, Version,
+};
 
 use super::agreement::Digested;
 use super::commands::{Reader, Unread, Writer};
 use super::error::Stopped;
 use super::machine::{Snapshot, StateMachine};
-use crate::protocol::consensus::{
-    ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, RestoreError, Version,
-};
 
 /// The answer to a command, encoded. Every member must come to the same.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub(super) enum Answer<T> {
 pub(super) trait Bytewise: Any + Send {
     fn signature(&self) -> UniqueId;
     fn leadership_preference(&self) -> LeadershipPreference;
-    /// See [`consensus::StateMachine::expect`](crate::protocol::consensus::StateMachine::expect).
+    /// See [`consensus::StateMachine::expect`](smalti_consensus::StateMachine::expect).
     fn expect(&mut self, label: u64);
     /// Applies commands that follow each other, all of them, and gives the [`Answer`] to each.
     fn apply(

@@ -4,9 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::{CallId, Outcome, Version};
 use tokio::sync::{Semaphore, oneshot};
-
-use crate::protocol::consensus::{CallId, Outcome, Version};
 
 /// How the calls of one request have ended, by what the group has decided, as far as it has in
 /// time.

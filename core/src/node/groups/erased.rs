@@ -10,16 +10,17 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
 use smalti_base::wire;
+use smalti_consensus as consensus;
+use smalti_consensus::{
+    ApplyContext, FrozenState, LeadershipPreference, OutputsBuilder, Position, RestoreError,
+    Version,
+};
 
 use super::agreement::Digested;
 use super::bytewise::{Answer, Bytewise, Typed};
 use super::commands::Writer;
 use super::error::Stopped;
 use super::machine::StateMachine;
-use crate::protocol::consensus::{
-    self, ApplyContext, FrozenState, LeadershipPreference, OutputsBuilder, Position, RestoreError,
-    Version,
-};
 
 /// Why a machine cannot go on.
 type Failed = Arc<OnceLock<Stopped>>;
@@ -272,11 +273,11 @@ mod tests {
     use serde::de::DeserializeOwned;
     use serde::{Deserialize, Serialize};
     use smalti_base::{unique_id, wire};
+    use smalti_consensus::{Index, StateMachine as _, Term};
 
     use super::*;
     use crate::node::groups::commands::introduced;
     use crate::node::groups::{Serialized, Snapshot};
-    use crate::protocol::consensus::{Index, StateMachine as _, Term};
 
     /// Panics where it is told to, and refuses to have come to 100.
     #[derive(Default)]

@@ -4,12 +4,11 @@ use std::fmt;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::schema;
-
-use crate::protocol::consensus::{
+use smalti_consensus::keys::WriteKeyMismatch;
+use smalti_consensus::{
     COMMAND_LEN_MAX, ConfigError, Difference, Generation, Index, Position, ReadError, StopReason,
     StorageError,
 };
-use crate::protocol::keys::WriteKeyMismatch;
 
 /// A group cannot be joined.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

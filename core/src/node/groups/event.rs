@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::id::{GroupId, PeerId};
+use smalti_consensus as consensus;
+use smalti_consensus::bonds::Refusal;
+use smalti_consensus::{Difference, Generation, Index, Position, RestoreError, Version};
 
 use super::error::Stopped;
 use super::machine::Snapshot;
-use crate::protocol::bonds::Refusal;
-use crate::protocol::consensus::{
-    self, Difference, Generation, Index, Position, RestoreError, Version,
-};
 
 /// What happens to a group on this node.
 ///

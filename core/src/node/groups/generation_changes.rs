@@ -56,9 +56,9 @@ impl GenerationChanges {
 #[cfg(test)]
 mod tests {
     use smalti_base::id::Digest;
+    use smalti_consensus::{self, Generation, Index, Version};
 
     use super::*;
-    use crate::protocol::consensus::{self, Generation, Index, Version};
 
     fn change(n: u8) -> GenerationChange {
         let generation = |n| Generation(Digest::from_bytes([n; 32]));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::schema::Schema;
 use smalti_base::time::Instant;
+use smalti_consensus::{Config, Index, Position};
 use tracing::Instrument;
 
 use super::error::{CommandError, QueryError};
@@ -20,7 +21,6 @@ use super::query::{self, Consistency, Queried};
 use super::view::{Bonds, GroupStatus, When};
 use crate::node::events::Events;
 use crate::node::watched::Watched;
-use crate::protocol::consensus::{Config, Index, Position};
 
 /// A group on this node: sends commands, asks queries, and says where the group stands.
 ///

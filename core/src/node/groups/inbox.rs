@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
+use smalti_consensus::bonds::Refusal;
+use smalti_consensus::{Commands, Envelope, Generation, Relay, StorageError, WriteId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Outcomes;
@@ -14,8 +16,6 @@ use super::creation::Decision;
 use super::query::{Consistency, Query};
 use super::switchboard::Inbox;
 use crate::node::tickets::Gate;
-use crate::protocol::bonds::Refusal;
-use crate::protocol::consensus::{Commands, Envelope, Generation, Relay, StorageError, WriteId};
 
 /// Bytes of messages that wait for a worker. Beyond it messages are dropped, which consensus bears.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;

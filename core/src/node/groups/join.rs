@@ -5,6 +5,9 @@ use std::sync::atomic::AtomicBool;
 
 use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::time::Duration;
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
+use smalti_consensus::{Config, Identity, Recovered, StorageClass};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 
 use super::erased::Erased;
@@ -20,9 +23,6 @@ use crate::node::meters::GroupMeter;
 use crate::node::store::GroupStore;
 use crate::node::tickets::{Gate, Validators};
 use crate::node::watched::Watched;
-use crate::protocol::consensus::{Config, Identity, Recovered, StorageClass};
-use crate::protocol::group::GroupMachine;
-use crate::protocol::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use crate::runtime::BoxFuture;
 use crate::watch;
 

@@ -1,8 +1,7 @@
 //! Whether this node has all that was acknowledged before it heard its leader.
 
 use smalti_base::id::PeerId;
-
-use crate::protocol::consensus::{Generation, Phase, ReadId, Status, Term};
+use smalti_consensus::{Generation, Phase, ReadId, Status, Term};
 
 /// Somebody's leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
+use smalti_consensus::bonds::{FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::node::connections::{Connections, Lease, LinkError};
 use crate::node::framed::{FrameReadError, FrameReader};
 use crate::node::link::{Link, Protocol, closed_for_long};
 use crate::node::tasks::Tasks;
-use crate::protocol::bonds::{FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId};
 use crate::runtime::{ConnectionError, SendStream, StreamError};
 
 /// How long opening a link may take, the dial and a stream that the peer has no room for together.

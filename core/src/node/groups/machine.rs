@@ -7,8 +7,7 @@ use smalti_base::id::UniqueId;
 use smalti_base::schema::{Schema, TypeInfo};
 use smalti_base::wire::Values;
 use smalti_base::{schema, unique_id, wire};
-
-use crate::protocol::consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
+use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
 
 /// What a group replicates: a function of the commands applied to it, in order, and of nothing
 /// else.
@@ -117,7 +116,7 @@ pub trait StateMachine: Send + 'static {
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 
     /// The present state, unmoved by what is applied afterwards. Called each
-    /// [`snapshot_interval`](crate::protocol::consensus::Config::snapshot_interval) entries while
+    /// [`snapshot_interval`](smalti_consensus::Config::snapshot_interval) entries while
     /// nothing is applied: a clone of persistent structures is best.
     fn snapshot(&self) -> Self::Snapshot;
 

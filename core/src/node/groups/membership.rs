@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::GroupId;
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::{Commands, Config};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +20,6 @@ use super::switchboard::Switchboard;
 use super::view::GroupStatus;
 use crate::node::tasks::Tasks;
 use crate::node::watched::{Edge, Watched};
-use crate::protocol::consensus::{Commands, Config};
 use crate::watch;
 
 /// The most that waiting commands may count for together: so many of them, and so many KiB.

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
-
-use crate::protocol::consensus::Position;
+use smalti_consensus::Position;
 
 /// An order of an operator to a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

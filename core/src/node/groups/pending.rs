@@ -10,6 +10,9 @@ use std::task::{Context, Poll};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::wire;
+use smalti_consensus::{
+    COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Version,
+};
 use tokio::sync::oneshot;
 
 use super::bytewise::Answer;
@@ -18,9 +21,6 @@ use super::commands::{Unsuitable, Writer};
 use super::error::CommandError;
 use super::machine::StateMachine;
 use super::membership::{BUDGET, Membership};
-use crate::protocol::consensus::{
-    COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Version,
-};
 
 /// A command that is larger counts in the budget for so many bytes each time.
 pub(super) const COST_UNIT: usize = 1_024;

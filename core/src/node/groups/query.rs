@@ -2,12 +2,12 @@
 
 use std::ops::Deref;
 
+use smalti_consensus::Version;
 use tokio::sync::oneshot;
 
 use super::erased::Erased;
 use super::error::QueryError;
 use super::machine::StateMachine;
-use crate::protocol::consensus::Version;
 
 /// What a query sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

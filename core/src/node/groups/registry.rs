@@ -8,6 +8,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
+use smalti_consensus::{Generation, Position, bonds};
 use smalti_discovery::{BootstrapPeer, Catalog, GroupInfo, LocalChange, Selection};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -26,8 +27,6 @@ use crate::node::store::Store;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gates;
 use crate::node::watched::Watched;
-use crate::protocol::bonds;
-use crate::protocol::consensus::{Generation, Position};
 use crate::runtime::Nearby;
 use crate::watch;
 

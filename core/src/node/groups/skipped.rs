@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use smalti_base::id::GroupId;
+use smalti_consensus::{Generation, Position};
 use tokio::sync::Mutex;
 
 use crate::node::text_file;
-use crate::protocol::consensus::{Generation, Position};
 use crate::runtime::{Disk, Runtime};
 
 /// The entries of one generation of a group. Another one has other entries at their places.

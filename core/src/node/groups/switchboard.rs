@@ -16,6 +16,13 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 use smalti_base::{Machine, wire};
+use smalti_consensus::bonds::{
+    BondInfo, Bonds, Event, GROUPS_EXPORTER_LABEL, HEARD_SINCE, Input, LinkId, Output, Refusal,
+    Stats,
+};
+use smalti_consensus::group::{Former, Reply};
+use smalti_consensus::keys::{GroupKey, WriteAccess};
+use smalti_consensus::{Envelope, bonds};
 use smalti_discovery::Catalog;
 use smalti_discovery::tickets::GateId;
 use tokio::sync::Notify;
@@ -28,13 +35,6 @@ use crate::node::link::Link;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{self, Decisions, Gate};
 use crate::node::timer::Timer;
-use crate::protocol::bonds::{
-    self, BondInfo, Bonds, Event, GROUPS_EXPORTER_LABEL, HEARD_SINCE, Input, LinkId, Output,
-    Refusal, Stats,
-};
-use crate::protocol::consensus::Envelope;
-use crate::protocol::group::{Former, Reply};
-use crate::protocol::keys::{GroupKey, WriteAccess};
 use crate::watch;
 
 /// Groups that a node answers for though it has left them, at most.

@@ -9,6 +9,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::future::join_all;
 use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
+use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch};
+use smalti_consensus::testing::without_decider;
+use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Version};
 
 use super::membership::BUDGET;
 use super::pending::COST_UNIT;
@@ -18,9 +21,6 @@ use super::{
 };
 use crate::node::Network;
 use crate::node::alone::{Alone, poll};
-use crate::protocol::consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Version};
-use crate::protocol::keys::{GroupKey, WriteKey, WriteKeyMismatch};
-use crate::testing::without_decider;
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use smalti_base::id::PeerId;
+use smalti_consensus::bonds::{BondInfo, BondState};
+use smalti_consensus::{Generation, Index, Phase, Position, Role, Status, Term, Version};
 use tokio::sync::mpsc;
 
 use super::error::Stopped;
 use super::inbox::Event;
 use super::waiting::Waiting;
 use crate::node::watched::{Edge, Watched};
-use crate::protocol::bonds::{BondInfo, BondState};
-use crate::protocol::consensus::{Generation, Index, Phase, Position, Role, Status, Term, Version};
 
 /// Entries of a log that follow each other.
 pub type IndexRange = RangeInclusive<Index>;

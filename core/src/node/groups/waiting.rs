@@ -6,10 +6,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::{CreationRule, Difference, Role, Verdict};
 use smalti_discovery::BootstrapPeer;
 
 use super::creation::{Decision, Sought};
-use crate::protocol::consensus::{CreationRule, Difference, Role, Verdict};
 
 /// A node that waits for longer logs a warning.
 const WARNS_AFTER: Duration = Duration::from_secs(10);

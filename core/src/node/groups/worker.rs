@@ -10,6 +10,11 @@ use bytes::BytesMut;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
+use smalti_consensus as consensus;
+use smalti_consensus::group::{Former, GroupMachine};
+use smalti_consensus::{
+    Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Role, Version, WriteId,
+};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -33,11 +38,6 @@ use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;
 use crate::node::timer::Timer;
 use crate::node::watched::Watched;
-use crate::protocol::consensus::{
-    self, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Role, Version,
-    WriteId,
-};
-use crate::protocol::group::{Former, GroupMachine};
 use crate::watch;
 use crate::witness::witness;
 

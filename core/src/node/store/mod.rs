@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smalti_base::id::GroupId;
+use smalti_consensus::{Recovered, Storage, StorageError, Write, WriteId};
 use tokio::sync::oneshot;
 
 use self::round::Job;
 use self::write_queue::{Request, WriteQueue};
 use super::meters::Durations;
 use super::tasks::Tasks;
-use crate::protocol::consensus::{Recovered, Storage, StorageError, Write, WriteId};
 
 /// Told after each sync of the last write that is durable, and of those before it with it, or once of the
 /// failure that has closed the store. It must neither block nor ask anything of the store.

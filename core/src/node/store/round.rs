@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use smalti_base::id::GroupId;
+use smalti_consensus::{Recovered, Storage, StorageError, Write, WriteId};
 use tokio::sync::oneshot;
 
 use super::write_queue::WriteQueue;
-use crate::protocol::consensus::{Recovered, Storage, StorageError, Write, WriteId};
 use crate::runtime::BlockingWork;
 
 /// Where an answer goes.

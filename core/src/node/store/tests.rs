@@ -9,9 +9,9 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use smalti_base::id::{Incarnation, NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
+use smalti_consensus::{HardState, Runs, Term};
 
 use super::*;
-use crate::protocol::consensus::{HardState, Runs, Term};
 use crate::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, Endpoint, EndpointConfig, Entropy, OpenStore,
     Spawner, Stores, Transport,

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use smalti_base::id::GroupId;
 use smalti_base::time::Instant;
+use smalti_consensus::{Recovered, Storage, StorageError};
 use tokio::sync::oneshot;
 
 use super::Done;
 use super::round::{Job, Reply, close, round};
 use crate::node::meters::{Durations, Histogram};
 use crate::node::tasks::{Running, Tasks};
-use crate::protocol::consensus::{Recovered, Storage, StorageError};
 use crate::runtime::Runtime;
 
 /// Requests that one sync serves, at most, so that a long queue cannot keep those who wait from being told.

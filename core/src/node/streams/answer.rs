@@ -2,10 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::wire::encode_frame;
+use smalti_messaging::streams::{REPLY_LEN_MAX, Reply};
 
 use crate::node::framed::write_all;
-use smalti_messaging::streams::REPLY_LEN_MAX;
-use smalti_messaging::streams::Reply;
 use crate::runtime::{SendStream, StreamError};
 
 /// The way to a consumer: first replies, then segments.
@@ -40,10 +39,9 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use smalti_base::wire::{CloseCode, FrameBuffer, decode};
+    use smalti_messaging::streams::{Place, ProducerInstance};
 
     use super::*;
-    use smalti_messaging::streams::Place;
-    use smalti_messaging::streams::ProducerInstance;
 
     /// Takes so many bytes.
     #[derive(Clone, Default)]

@@ -11,6 +11,10 @@ use futures_core::Stream;
 use smalti_base::id::{Digest, PeerId, StreamId, Tag};
 use smalti_base::time::WallTime;
 use smalti_discovery::{OneOrMany, PeerEntry};
+use smalti_messaging::datum::{Datum, decode_by};
+use smalti_messaging::streams::consumer::{Config, Event};
+use smalti_messaging::streams::history::{Position, Start};
+use smalti_messaging::streams::{Backoff, Criteria};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -21,18 +25,10 @@ use super::handle::Streams;
 use super::inbox::{Delivery, Inbox};
 use super::preference::Preference;
 use super::roster::{Roster, Stats};
-use smalti_messaging::datum::Datum;
-use smalti_messaging::datum::decode_by;
 use crate::node::events::Events;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::node::watched::Watched;
-use smalti_messaging::streams::consumer::Config;
-use smalti_messaging::streams::consumer::Event;
-use smalti_messaging::streams::history::Position;
-use smalti_messaging::streams::history::Start;
-use smalti_messaging::streams::Backoff;
-use smalti_messaging::streams::Criteria;
 use crate::runtime::Runtime;
 
 /// Messages that one call gives, at most: producers that are fast could keep it from ever returning.

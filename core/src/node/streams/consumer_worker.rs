@@ -10,6 +10,8 @@ use smalti_base::schema::{Difference, Fit, Schema};
 use smalti_base::time::Instant;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
+use smalti_messaging::streams::consumer::{AttemptId, Candidate, Input, Machine, Output, State};
+use smalti_messaging::streams::{Beginning, Place, Refusal, Subscribe, consumer as machine};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -25,17 +27,6 @@ use crate::node::meters::StreamMeter;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Decisions, Gate, changes};
 use crate::node::watched::Watched;
-use smalti_messaging::streams::consumer as machine;
-use smalti_messaging::streams::consumer::AttemptId;
-use smalti_messaging::streams::consumer::Candidate;
-use smalti_messaging::streams::consumer::Input;
-use smalti_messaging::streams::consumer::Machine;
-use smalti_messaging::streams::consumer::Output;
-use smalti_messaging::streams::consumer::State;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::Refusal;
-use smalti_messaging::streams::Subscribe;
 use crate::runtime::Clock;
 
 /// What waits for the worker. Readers wait while it is full.

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::schema::Difference;
-
-use super::fanout::PushError;
-use super::producer::Producer;
 use smalti_messaging::datum::EncodeError;
 use smalti_messaging::streams::CriteriaError;
 use smalti_messaging::streams::segment::DATUM_LEN_MAX;
+
+use super::fanout::PushError;
+use super::producer::Producer;
 
 /// A producer cannot be made.
 #[derive(thiserror::Error)]

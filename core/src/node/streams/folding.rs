@@ -13,13 +13,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::segment::segments;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::fanout::Behind;
 use super::producer::Core;
-use smalti_messaging::datum::Datum;
-use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::segment::segments;
 use crate::runtime::run_blocking;
 
 /// The longest state, encoded, in bytes.

@@ -13,6 +13,13 @@ use smalti_base::schema::{Difference, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, decode};
 use smalti_discovery::{LocalChange, STREAMS_MAX, StreamInfo};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::history::{History, Position, Start};
+use smalti_messaging::streams::{
+    BEGINNINGS_SINCE, Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, ProducerInstance, Refusal,
+    STREAMS_ALPN, Subscribe, SubscribeFrom, consumer as consumer_machine,
+    producer as producer_machine,
+};
 use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +36,6 @@ use super::producer_worker::{self, Event, Request};
 use super::roster::Roster;
 use super::view::ViewBuilder;
 use super::{consumer_worker, undelivered};
-use smalti_messaging::datum::Datum;
 use crate::node::connections::{Connections, LinkError, Listener};
 use crate::node::discovery::{Discovery, Error as DiscoveryError};
 use crate::node::events::BACKLOG;
@@ -38,20 +44,6 @@ use crate::node::meters::{Direction, StreamMeters, StreamMetrics};
 use crate::node::tasks::Tasks;
 use crate::node::tickets::{Gate, Gates};
 use crate::node::watched::Watched;
-use smalti_messaging::streams::history::History;
-use smalti_messaging::streams::history::Position;
-use smalti_messaging::streams::history::Start;
-use smalti_messaging::streams::BEGINNINGS_SINCE;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::ConsumerNumber;
-use smalti_messaging::streams::HANDSHAKE_LEN_MAX;
-use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::Refusal;
-use smalti_messaging::streams::STREAMS_ALPN;
-use smalti_messaging::streams::Subscribe;
-use smalti_messaging::streams::SubscribeFrom;
-use smalti_messaging::streams::consumer as consumer_machine;
-use smalti_messaging::streams::producer as producer_machine;
 use crate::runtime::Disk;
 
 /// Streams that peers have opened and not been answered on. Beyond it they wait.

@@ -8,13 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use smalti_base::id::PeerId;
+use smalti_messaging::streams::Place;
+use smalti_messaging::streams::consumer::{AttemptId, Span};
+use smalti_messaging::streams::segment::Segment;
 
 use super::capacity::Capacity;
 use super::reader::Subscription;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::consumer::AttemptId;
-use smalti_messaging::streams::consumer::Span;
-use smalti_messaging::streams::segment::Segment;
 
 /// What a segment takes beside its messages, in bytes: also one without any.
 const DELIVERY_COST: usize = 256;
@@ -210,12 +209,11 @@ mod tests {
     use bytes::BytesMut;
     use smalti_base::time::WallTime;
     use smalti_base::wire::FRAME_HEADER_LEN;
+    use smalti_messaging::streams::ProducerInstance;
+    use smalti_messaging::streams::segment::{DatumTooLarge, SegmentWriter};
 
     use super::*;
     use crate::node::streams::wakes::counted;
-    use smalti_messaging::streams::ProducerInstance;
-    use smalti_messaging::streams::segment::DatumTooLarge;
-    use smalti_messaging::streams::segment::SegmentWriter;
 
     const ATTEMPT: AttemptId = AttemptId(0);
 

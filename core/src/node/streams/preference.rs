@@ -6,9 +6,7 @@ use std::sync::Arc;
 use smalti_base::id::Tag;
 use smalti_base::time::Duration;
 use smalti_discovery::PeerEntry;
-
-use smalti_messaging::streams::consumer::Cost;
-use smalti_messaging::streams::consumer::Part;
+use smalti_messaging::streams::consumer::{Cost, Part};
 
 /// One thing that speaks for a producer, or against it.
 pub(super) enum Preference {

@@ -13,6 +13,12 @@ use futures_sink::Sink;
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::schema::Schema;
 use smalti_discovery::PeerEntry;
+use smalti_messaging::datum::{Datum, decode_by};
+use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::egress::BURST;
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::producer::{Config, Event};
+use smalti_messaging::streams::segment::SEGMENT_LEN;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -26,18 +32,10 @@ use super::handle::Streams;
 use super::replay::Selects;
 use super::roster::{Roster, Stats};
 use super::undelivered::{self, UndeliveredSink};
-use smalti_messaging::datum::Datum;
-use smalti_messaging::datum::decode_by;
 use crate::node::events::Events;
 use crate::node::meters::Kept;
 use crate::node::tickets::{TicketValidator, Validators};
 use crate::node::watched::Watched;
-use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::egress::BURST;
-use smalti_messaging::streams::history::History;
-use smalti_messaging::streams::producer::Config;
-use smalti_messaging::streams::producer::Event;
-use smalti_messaging::streams::segment::SEGMENT_LEN;
 use crate::runtime::{Clock, Runtime};
 
 /// How often in a row a `Sink` is ready before it lets the executor's other tasks run: where nobody

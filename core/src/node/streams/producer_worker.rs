@@ -11,6 +11,10 @@ use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{CloseCode, decode};
 use smalti_discovery::Catalog;
+use smalti_messaging::streams::producer::{Input, Machine, Output, SubscriptionId};
+use smalti_messaging::streams::{
+    Beginning, Criteria, Place, Refusal, Reply, Subscribe, Verdict as Judged, producer as machine,
+};
 use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -27,18 +31,6 @@ use crate::node::framed::FrameReader;
 use crate::node::meters::StreamMeter;
 use crate::node::tasks::Tasks;
 use crate::node::tickets::Gate;
-use smalti_messaging::streams::producer as machine;
-use smalti_messaging::streams::producer::Input;
-use smalti_messaging::streams::producer::Machine;
-use smalti_messaging::streams::producer::Output;
-use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::Refusal;
-use smalti_messaging::streams::Reply;
-use smalti_messaging::streams::Subscribe;
-use smalti_messaging::streams::Verdict as Judged;
 use crate::runtime::Clock;
 
 /// What waits for the worker. Beyond it, who asks for a subscription waits.

@@ -10,6 +10,15 @@ use smalti_base::id::PeerId;
 use smalti_base::schema::{Difference, Fit, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Chunks, CloseCode, decode, encode_frame};
+use smalti_messaging::datum::DecodeError;
+use smalti_messaging::streams::consumer::AttemptId;
+use smalti_messaging::streams::segment::{
+    FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
+};
+use smalti_messaging::streams::{
+    BEGINNINGS_SINCE, Beginning, HANDSHAKE_LEN_MAX, Marker, Place, ProducerInstance, Refusal,
+    Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, Verdict,
+};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -17,28 +26,9 @@ use super::consumer_worker::Event;
 use super::folding::STATE_LEN_MAX;
 use super::inbox::{Delivery, Inbox};
 use super::roster::Counters;
-use smalti_messaging::datum::DecodeError;
 use crate::node::connections::{Connections, Lease, LinkError};
 use crate::node::framed::{FrameReadError, FrameReader, write_all};
 use crate::node::tasks::Tasks;
-use smalti_messaging::streams::consumer::AttemptId;
-use smalti_messaging::streams::segment::FRAME_LEN_MAX;
-use smalti_messaging::streams::segment::Progress;
-use smalti_messaging::streams::segment::Segment;
-use smalti_messaging::streams::segment::has_messages;
-use smalti_messaging::streams::segment::parse_marker;
-use smalti_messaging::streams::BEGINNINGS_SINCE;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::HANDSHAKE_LEN_MAX;
-use smalti_messaging::streams::Marker;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::Refusal;
-use smalti_messaging::streams::Reply;
-use smalti_messaging::streams::STREAMS_ALPN;
-use smalti_messaging::streams::Subscribe;
-use smalti_messaging::streams::SubscribeFrom;
-use smalti_messaging::streams::Verdict;
 use crate::runtime::{ConnectionError, RecvStream, SendStream, StreamError};
 
 /// How long a producer is given to answer, once it is connected.

@@ -2,16 +2,10 @@
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::schema::Schema;
+use smalti_messaging::streams::segment::{DatumTooLarge, SegmentWriter, marker, segments};
+use smalti_messaging::streams::{Criteria, Marker, Place, ProducerInstance};
 
 use super::archive::{Archive, Found, Life, Reader, Written};
-use smalti_messaging::streams::segment::DatumTooLarge;
-use smalti_messaging::streams::segment::SegmentWriter;
-use smalti_messaging::streams::segment::marker;
-use smalti_messaging::streams::segment::segments;
-use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::Marker;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::ProducerInstance;
 
 /// Says whether criteria choose a message, of which it is given the encoding, and its schema where that is not the producer's.
 pub(super) type Selects = fn(&Criteria, Bytes, Option<&Schema>) -> bool;

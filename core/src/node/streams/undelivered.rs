@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_sink::Sink;
 use futures_util::SinkExt;
 use smalti_base::time::Duration;
+use smalti_messaging::datum::Datum;
 
 use super::producer::Core;
-use smalti_messaging::datum::Datum;
 use crate::node::tasks::Tasks;
 
 /// How long the sink may take with each message once the producer ends, and with its own end.

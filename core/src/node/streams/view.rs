@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use smalti_base::id::{PeerId, StreamId};
 use smalti_discovery::PeerEntry;
+use smalti_messaging::datum::{Datum, decode_by};
+use smalti_messaging::streams::consumer::Event;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -18,12 +20,9 @@ use super::folding::Fold;
 use super::inbox::Delivery;
 use super::reader::Subscription;
 use super::roster::Roster;
-use smalti_messaging::datum::Datum;
-use smalti_messaging::datum::decode_by;
 use crate::node::events::Events;
 use crate::node::tickets::TicketValidator;
 use crate::node::watched::Watched;
-use smalti_messaging::streams::consumer::Event;
 use crate::runtime::{Runtime, run_blocking};
 use crate::watch;
 

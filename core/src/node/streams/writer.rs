@@ -8,6 +8,10 @@ use std::task::Poll;
 use bytes::Bytes;
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
+use smalti_messaging::streams::egress::Egress;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::segment::marker;
+use smalti_messaging::streams::{Criteria, Marker, Place, ProducerInstance, Refusal, Reply};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -21,15 +25,6 @@ use super::roster::Counters;
 use crate::node::connections::{Lease, LinkError};
 use crate::node::framed::{FrameReader, write_chunks};
 use crate::node::tasks::Tasks;
-use smalti_messaging::streams::egress::Egress;
-use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::segment::marker;
-use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::Marker;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::Refusal;
-use smalti_messaging::streams::Reply;
 use crate::runtime::{Clock, Connection, SendStream, StreamError};
 
 /// How long a consumer may take for what the transport has when a producer ends: 1 MiB, at ten kilobytes a second.

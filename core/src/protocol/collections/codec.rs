@@ -13,12 +13,12 @@ use serde::de::DeserializeOwned;
 use smalti_base::schema::{Copier, CopyError, ReadError, Schema};
 use smalti_base::wire;
 use smalti_base::wire::{DecodeError, EncodeError, Values};
+use smalti_consensus::RULES_RELEASE;
 
 use super::collection::Other;
 use super::fingerprint::Fingerprint;
 use super::order::Order;
 use super::schemas::{Schemas, Written};
-use crate::protocol::consensus::RULES_RELEASE;
 
 /// So much room is made at once for what a sequence says it has.
 const RESERVED: usize = 4_096;

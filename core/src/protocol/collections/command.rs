@@ -8,12 +8,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
 use smalti_base::wire::{DecodeError, Values};
+use smalti_consensus::COMMAND_LEN_MAX;
 
 use super::codec::Encode;
 use super::collection::{Collection, OutOfBounds, Reply};
 use super::fingerprint::Fingerprint;
 use super::operations::Operations;
-use crate::protocol::consensus::COMMAND_LEN_MAX;
 
 /// What several operations give together has so many bytes at most, when encoded. Without a limit a short command could ask for a long
 /// value so often that no member has room for the answer.

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::protocol::consensus::Index;
+use smalti_consensus::Index;
 
 /// Changes that are kept, at most.
 const CHANGES_MAX: usize = 16_384;

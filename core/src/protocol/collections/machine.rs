@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_consensus::{Index, RULES_RELEASE, RestoreError};
 
 use super::codec::{Encoder, Purpose};
 use super::collection::Collection;
@@ -13,7 +14,6 @@ use super::history::{History, Noted};
 use super::schemas::Schemas;
 use super::snapshot::{self, Frozen};
 use super::types::{SchemaConflict, Types};
-use crate::protocol::consensus::{Index, RULES_RELEASE, RestoreError};
 
 /// What is counted for a command beside its bytes.
 const COMMAND_OVERHEAD: usize = 128;

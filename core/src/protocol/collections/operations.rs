@@ -69,7 +69,7 @@ impl Operations {
         place
     }
 
-    /// Adds a condition: an operation of the [release](crate::protocol::consensus::CONDITIONS_SINCE) that has them.
+    /// Adds a condition: an operation of the [release](smalti_consensus::CONDITIONS_SINCE) that has them.
     pub(crate) fn push_condition(&mut self, condition: &dyn Encode) {
         self.push(condition);
         self.are_conditional = true;

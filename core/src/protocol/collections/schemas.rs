@@ -7,12 +7,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::schema::Schema;
 use smalti_base::wire::DecodeError;
+use smalti_consensus::RestoreError;
 
 use super::command::{Introduction, Outcome};
 use super::fingerprint::Fingerprint;
 use super::snapshot::malformed;
 use super::types::Types;
-use crate::protocol::consensus::RestoreError;
 
 /// So many schemas of values there are at most: as many as there are numbers.
 const VALUES_MAX: usize = 256;

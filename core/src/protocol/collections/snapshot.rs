@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::wire;
+use smalti_consensus::{COMMAND_LEN_MAX, RestoreError};
 
 use super::codec::{Decoder, Encoder, Purpose};
 use super::collection::Collection;
@@ -15,7 +16,6 @@ use super::contents::{Contents, PutError};
 use super::machine::keys_conflict;
 use super::schemas::Schemas;
 use super::types::{SchemaConflict, Types};
-use crate::protocol::consensus::{COMMAND_LEN_MAX, RestoreError};
 
 /// Items in one chunk, at most.
 const ITEMS_MAX: u32 = 65_536;

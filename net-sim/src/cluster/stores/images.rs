@@ -9,8 +9,8 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
-use smalti_core::protocol::consensus::{Entry, Recovered, Storage, StorageError, Write};
-use smalti_core::protocol::raft::StoreImage;
+use smalti_consensus::raft::StoreImage;
+use smalti_consensus::{Entry, Recovered, Storage, StorageError, Write};
 use smalti_core::runtime::{Disk, OpenStore};
 
 use crate::disk::{Mount, Operation, Place};

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use smalti_base::id::{NetworkId, SecretKey};
-use smalti_core::protocol::consensus::StorageError;
+use smalti_consensus::StorageError;
 use smalti_core::runtime::OpenStore;
 
 use self::images::{Kept, Shared};

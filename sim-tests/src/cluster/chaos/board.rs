@@ -7,8 +7,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Incarnation, PeerId};
-use smalti_messaging::streams::segment::SEGMENT_LEN;
 use smalti_core::watch;
+use smalti_messaging::streams::segment::SEGMENT_LEN;
 
 use super::super::Findings;
 use super::super::gaps::{Gaps, Shown, unreceived};

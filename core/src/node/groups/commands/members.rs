@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_base::schema::Schema;
+use smalti_consensus::{CommandSchema, Member, Message, Run};
 
 use super::{Theirs, Writer};
-use crate::protocol::consensus::{CommandSchema, Member, Message, Run};
 
 /// The schemas that members have told which vote, or may. One that is away keeps its own, since it comes back as what it was, as a rule.
 pub(in crate::node::groups) struct Members {

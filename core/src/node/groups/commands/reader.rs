@@ -7,9 +7,9 @@ use serde::de::DeserializeOwned;
 use smalti_base::schema::{Difference, ReadError, SCHEMA_LEN_MAX, Schema, decode_as, recast};
 use smalti_base::wire;
 use smalti_base::wire::{DecodeError, Values};
+use smalti_consensus::RestoreError;
 
 use super::{Label, SCHEMAS_MAX, Writer};
-use crate::protocol::consensus::RestoreError;
 
 /// The schemas that the log has shown so far, the latest used first.
 ///

@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::schema::{Schema, TypeInfo, decode_as};
 use smalti_base::{unique_id, wire};
+use smalti_consensus::ApplyContext;
 
 use super::tests::{read_by, said, written};
 use super::{Members, Unsuitable, Writer};
 use crate::node::groups::{Serialized, Snapshot as _, StateMachine};
-use crate::protocol::consensus::ApplyContext;
 
 /// Another member than the one that writes.
 const VOTER: PeerId = PeerId::from_bytes([2; 32]);

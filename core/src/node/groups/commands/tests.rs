@@ -5,15 +5,15 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Incarnation, PeerId, UniqueId};
 use smalti_base::schema::{Schema, TypeInfo};
 use smalti_base::{unique_id, wire};
+use smalti_consensus::{
+    ApplyContext, CommandSchema, CommandsBuilder, FrozenState as _, Index, Member, Run,
+    StateMachine as _, Term,
+};
 
 use super::{Label, Members, News, Reader, Unsuitable, Writer};
 use crate::node::groups::bytewise::Answer;
 use crate::node::groups::erased::Erased;
 use crate::node::groups::{Serialized, StateMachine, Stopped};
-use crate::protocol::consensus::{
-    ApplyContext, CommandSchema, CommandsBuilder, FrozenState as _, Index, Member, Run,
-    StateMachine as _, Term,
-};
 
 /// The command with these bytes as it is in the log at first, whatever they are.
 pub(in crate::node::groups) fn introduced(writer: &Writer, command: &[u8]) -> Vec<u8> {

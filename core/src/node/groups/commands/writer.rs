@@ -13,10 +13,10 @@ use smalti_base::schema::{
 };
 use smalti_base::wire::EncodeError;
 use smalti_base::{schema, wire};
+use smalti_consensus::CommandsBuilder;
 
 use super::Label;
 use crate::node::groups::machine::StateMachine;
-use crate::protocol::consensus::CommandsBuilder;
 
 /// Writes the commands of one group on this node.
 ///

@@ -5,6 +5,8 @@ use std::future::pending;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
+use smalti_consensus::creation::{Chain, Speaker, Step};
+use smalti_consensus::{Answer, Statement};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -13,8 +15,6 @@ use super::{
 use crate::node::connections::Connections;
 use crate::node::link::{Link, LinkReceiver, LinkSender};
 use crate::node::tasks::Tasks;
-use crate::protocol::consensus::{Answer, Statement};
-use crate::protocol::creation::{Chain, Speaker, Step};
 use crate::runtime::BoxFuture;
 
 /// Time between two attempts to reach the decider. It never gives up: the decider may be started last.

@@ -1,4 +1,4 @@
-//! The node's part in [creating groups](crate::protocol::creation): it asks its decider, and decides for others.
+//! The node's part in [creating groups](smalti_consensus::creation): it asks its decider, and decides for others.
 //!
 //! | file | what it does |
 //! | --- | --- |
@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, PeerAddr};
+use smalti_consensus::creation::Decider;
+use smalti_consensus::{Answer, Statement, Verdict};
 use smalti_discovery::BootstrapPeer;
 use tokio::sync::{mpsc, oneshot};
 
@@ -27,8 +29,6 @@ use crate::node::discovery::Discovery;
 use crate::node::link::Protocol;
 use crate::node::store::Store;
 use crate::node::tasks::Tasks;
-use crate::protocol::consensus::{Answer, Statement, Verdict};
-use crate::protocol::creation::Decider;
 use crate::runtime::Nearby;
 use crate::watch;
 

@@ -5,7 +5,7 @@
 //! searches for twice as long as two nodes take to see each other.
 //!
 //! Where the first one leaves, or an earlier one is met later, they point at another. What the former decider has let be created is then known to the members of those groups alone, and the
-//! new one [listens](crate::protocol::creation::Input::SoughtAnew) for them first.
+//! new one [listens](smalti_consensus::creation::Input::SoughtAnew) for them first.
 //!
 //! A node with a data directory points at nobody: what it has decided is on its disk, and no other may decide in its place. Nor does one that does not search. The others prefer such nodes.
 //!

@@ -5,6 +5,8 @@ use std::future::pending;
 
 use smalti_base::Machine;
 use smalti_base::id::{GroupId, PeerId};
+use smalti_consensus::creation::{Decider, Input, Output, Record, Speaker};
+use smalti_consensus::{Recovered, Statement, StorageError, WriteId};
 use tokio::sync::mpsc;
 
 use super::{Creations, First, Message, Pointer, client};
@@ -12,8 +14,6 @@ use crate::node::connections::{Connections, Listener};
 use crate::node::link::Link;
 use crate::node::store::{GroupStore, Store};
 use crate::node::tasks::Tasks;
-use crate::protocol::consensus::{Recovered, Statement, StorageError, WriteId};
-use crate::protocol::creation::{Decider, Input, Output, Record, Speaker};
 
 /// Answers that wait for a node. One that lets more gather loses its link, and asks anew.
 const QUEUED_ANSWERS_MAX: usize = 4_096;

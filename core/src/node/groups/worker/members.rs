@@ -1,13 +1,13 @@
 //! What members tell each other past consensus: the type of their commands, and what they hold.
 
 use smalti_base::id::{Digest, PeerId};
+use smalti_consensus::{CommandSchema, Envelope, Index, LeadershipPreference, Message};
 
 use super::Worker;
 use crate::node::groups::agreement::Verdict;
 use crate::node::groups::commands::News;
 use crate::node::groups::error::Stopped;
 use crate::node::groups::event::GroupEvent;
-use crate::protocol::consensus::{CommandSchema, Envelope, Index, LeadershipPreference, Message};
 use crate::witness::{Held, Witness};
 
 /// A simulator is told of the state each time that so many more entries were applied.

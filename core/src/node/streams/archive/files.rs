@@ -16,14 +16,10 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{FRAME_HEADER_LEN, decode};
-
 use smalti_messaging::streams::history::History;
-use smalti_messaging::streams::segment::FRAME_LEN_MAX;
-use smalti_messaging::streams::segment::HEADER_LEN;
-use smalti_messaging::streams::segment::Header;
-use smalti_messaging::streams::segment::without_messages;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::ProducerInstance;
+use smalti_messaging::streams::segment::{FRAME_LEN_MAX, HEADER_LEN, Header, without_messages};
+use smalti_messaging::streams::{Place, ProducerInstance};
+
 use crate::runtime::{Disk, DiskFile};
 
 /// A file of this many bytes takes no more segments, or of a quarter of what is to be kept.

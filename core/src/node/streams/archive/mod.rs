@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::{Beginning, ProducerInstance};
 use tokio::sync::{Notify, Semaphore};
 
 use self::files::Files;
@@ -23,9 +25,6 @@ pub(super) use self::files::{Index, Life, Written};
 pub(super) use self::reading::{Found, Reader};
 use super::fanout::Behind;
 use super::producer::Core;
-use smalti_messaging::streams::history::History;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::ProducerInstance;
 use crate::runtime::{Clock, Disk, Runtime, run_blocking};
 use crate::watch;
 

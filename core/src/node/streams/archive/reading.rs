@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::wire::FRAME_HEADER_LEN;
+use smalti_messaging::streams::segment::{Header, cut};
 
 use super::files::{Chunk, Index, Life, Record, file_name, life_of};
-use smalti_messaging::streams::segment::Header;
-use smalti_messaging::streams::segment::cut;
 use crate::runtime::DiskFile;
 
 /// Segments of one life that follow one upon the other.

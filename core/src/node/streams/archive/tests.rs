@@ -7,14 +7,11 @@ use proptest::prelude::*;
 use smalti_base::id::Digest;
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
+use smalti_messaging::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
+use smalti_messaging::streams::{Beginning, Place};
 
 use super::files::Files;
 use super::*;
-use smalti_messaging::streams::segment::DatumTooLarge;
-use smalti_messaging::streams::segment::Segment;
-use smalti_messaging::streams::segment::SegmentWriter;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::Place;
 use crate::runtime::DiskFile;
 
 /// A disk in memory that loses what was not synced.

@@ -6,23 +6,18 @@ use std::ops::Range;
 use proptest::prelude::*;
 use smalti_base::time::Duration;
 use smalti_base::wire::FrameBuffer;
+use smalti_messaging::datum::Raw;
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::segment::{
+    FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
+};
+use smalti_messaging::streams::{Beginning, Marker, Place, ProducerInstance};
 
 use super::kept::Kept;
 use super::*;
-use smalti_messaging::datum::Raw;
 use crate::node::streams::archive::Written;
 use crate::node::streams::producer::selects;
 use crate::node::streams::replay::Replay;
-use smalti_messaging::streams::history::History;
-use smalti_messaging::streams::segment::FRAME_LEN_MAX;
-use smalti_messaging::streams::segment::Progress;
-use smalti_messaging::streams::segment::SEGMENT_LEN;
-use smalti_messaging::streams::segment::Segment;
-use smalti_messaging::streams::segment::parse_marker;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::Marker;
-use smalti_messaging::streams::Place;
-use smalti_messaging::streams::ProducerInstance;
 
 const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
 

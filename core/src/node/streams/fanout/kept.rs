@@ -9,14 +9,12 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::FRAME_HEADER_LEN;
+use smalti_messaging::streams::Beginning;
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::segment::{Header, cut, join};
 
 use super::send_queue::BLOCK_LEN;
 use crate::node::metrics;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::history::History;
-use smalti_messaging::streams::segment::Header;
-use smalti_messaging::streams::segment::cut;
-use smalti_messaging::streams::segment::join;
 
 /// The messages of a segment are sent within this time, so that what is kept for a time can be told apart by segments.
 pub(super) const SPAN: Duration = Duration::from_millis(100);

@@ -30,6 +30,10 @@ use bytes::{Bytes, BytesMut};
 use smalti_base::id::PeerId;
 use smalti_base::schema::Difference;
 use smalti_base::time::WallTime;
+use smalti_messaging::datum::{Datum, EncodeError};
+use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use tokio::sync::Notify;
 
 pub(super) use self::kept::Behind;
@@ -37,12 +41,6 @@ use self::past::Reader;
 use self::send_queue::SendQueue;
 use self::undelivered::Undelivered;
 use super::capacity::{BYTES_MAX, Capacity, FEW};
-use smalti_messaging::datum::Datum;
-use smalti_messaging::datum::EncodeError;
-use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::segment::DATUM_LEN_MAX;
-use smalti_messaging::streams::segment::DatumTooLarge;
 
 /// What a writer takes at a time, in bytes: it stops at the segment that reaches this.
 pub(super) const BATCH_LEN: usize = 256 * 1_024;

@@ -6,14 +6,13 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use smalti_base::mutant;
 use smalti_base::time::WallTime;
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::{Beginning, Criteria};
 
 use super::kept::{Behind, Kept, SPARE};
 use super::{Fanout, State, Taken};
 use crate::node::metrics;
-use smalti_messaging::streams::history::History;
-use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::Beginning;
-use smalti_messaging::streams::Criteria;
 
 /// Names those behind the queue among the idle writers.
 const fn idle_id(who: Behind) -> SubscriptionId {

@@ -7,16 +7,13 @@ use std::task::Waker;
 use bytes::{Bytes, BytesMut};
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
+use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::segment::{Header, SEGMENT_LEN, Segment, SegmentWriter};
 
 use super::super::capacity::SHORT;
 use super::kept::{Kept, KeptSegment, SPAN};
 use super::undelivered::Undelivered;
 use super::{Cursor, PushError};
-use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::segment::Header;
-use smalti_messaging::streams::segment::SEGMENT_LEN;
-use smalti_messaging::streams::segment::Segment;
-use smalti_messaging::streams::segment::SegmentWriter;
 
 /// Segments are cut from blocks of this many bytes, so that short ones do not take a block each.
 pub(super) const BLOCK_LEN: usize = 4 * SEGMENT_LEN;

@@ -3,15 +3,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use proptest::prelude::*;
 use smalti_base::wire::FrameBuffer;
+use smalti_messaging::datum::Raw;
+use smalti_messaging::streams::segment::{FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment};
 
 use super::send_queue::BLOCK_LEN;
 use super::*;
-use smalti_messaging::datum::Raw;
 use crate::node::streams::wakes::counted;
-use smalti_messaging::streams::segment::FRAME_LEN_MAX;
-use smalti_messaging::streams::segment::Progress;
-use smalti_messaging::streams::segment::SEGMENT_LEN;
-use smalti_messaging::streams::segment::Segment;
 
 fn id(n: u64) -> SubscriptionId {
     SubscriptionId(n)
@@ -56,7 +53,9 @@ fn messages_are_encoded_once_whatever_the_number_of_consumers() {
             Ok(())
         }
         fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
-            Err(smalti_messaging::datum::DecodeError::custom("never decoded here"))
+            Err(smalti_messaging::datum::DecodeError::custom(
+                "never decoded here",
+            ))
         }
     }
     let encoded = Arc::new(AtomicUsize::new(0));
@@ -240,7 +239,9 @@ impl Datum for Bomb {
         }
     }
     fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
-        Err(smalti_messaging::datum::DecodeError::custom("never decoded here"))
+        Err(smalti_messaging::datum::DecodeError::custom(
+            "never decoded here",
+        ))
     }
 }
 
@@ -471,7 +472,9 @@ fn a_message_is_encoded_once_for_all_criteria_and_never_for_none() {
             Ok(())
         }
         fn decode(_: Bytes) -> Result<Self, smalti_messaging::datum::DecodeError> {
-            Err(smalti_messaging::datum::DecodeError::custom("never decoded here"))
+            Err(smalti_messaging::datum::DecodeError::custom(
+                "never decoded here",
+            ))
         }
         fn is_wanted(&self, criteria: &Criteria) -> bool {
             criteria.selects(&self.1)

@@ -1,5 +1,7 @@
 //! One value, or none.
 
+use smalti_consensus::RestoreError;
+
 use super::AnyChange;
 use super::kind::Kind;
 use crate::protocol::collections::Reply;
@@ -11,7 +13,6 @@ use crate::protocol::collections::command::Failure;
 use crate::protocol::collections::history::Noted;
 use crate::protocol::collections::snapshot::malformed;
 use crate::protocol::collections::value::{AnyValue, Expected, ValueType};
-use crate::protocol::consensus::RestoreError;
 
 /// What a [cell](crate::protocol::collections::Cell) holds.
 #[derive(Clone)]

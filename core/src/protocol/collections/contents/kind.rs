@@ -4,6 +4,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use smalti_base::schema::ReadError;
+use smalti_consensus::RestoreError;
 
 use super::AnyChange;
 use crate::protocol::collections::Reply;
@@ -15,7 +16,6 @@ use crate::protocol::collections::fingerprint::Fingerprint;
 use crate::protocol::collections::history::Noted;
 use crate::protocol::collections::order::Order;
 use crate::protocol::collections::schemas::{Schemas, Written};
-use crate::protocol::consensus::RestoreError;
 
 /// The contents of a collection of any kind and any element types.
 ///

@@ -2,6 +2,8 @@
 
 use std::ops::Bound;
 
+use smalti_consensus::{CONDITIONS_SINCE, RestoreError};
+
 use super::kind::Kind;
 use super::{AnyChange, Probe};
 use crate::protocol::collections::caller::Caller;
@@ -14,7 +16,6 @@ use crate::protocol::collections::history::Noted;
 use crate::protocol::collections::snapshot::malformed;
 use crate::protocol::collections::value::{AnyValue, Expected, ValueType};
 use crate::protocol::collections::{MapChange, Reply};
-use crate::protocol::consensus::{CONDITIONS_SINCE, RestoreError};
 
 /// The collector of changes.
 type Changes = Noted<AnyChange>;

@@ -1,5 +1,7 @@
 //! A value that is written once.
 
+use smalti_consensus::RestoreError;
+
 use super::kind::Kind;
 use super::{AnyChange, Cell};
 use crate::protocol::collections::Reply;
@@ -10,7 +12,6 @@ use crate::protocol::collections::codec::{
 use crate::protocol::collections::command::Failure;
 use crate::protocol::collections::history::Noted;
 use crate::protocol::collections::value::{AnyValue, ValueType};
-use crate::protocol::consensus::RestoreError;
 
 /// What a [once](crate::protocol::collections::Once) holds: a cell of which the first value stays.
 #[derive(Clone, PartialEq)]

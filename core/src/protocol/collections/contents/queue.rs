@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 
 use equivalent::{Comparable, Equivalent};
+use smalti_consensus::RestoreError;
 
 use super::kind::Kind;
 use super::map::Entries;
@@ -18,7 +19,6 @@ use crate::protocol::collections::history::Noted;
 use crate::protocol::collections::snapshot::malformed;
 use crate::protocol::collections::value::{AnyValue, Expected, ValueType};
 use crate::protocol::collections::{QueueChange, Reply};
-use crate::protocol::consensus::RestoreError;
 
 /// The collector of changes.
 type Changes = Noted<AnyChange>;

@@ -1,5 +1,7 @@
 //! Items, each once.
 
+use smalti_consensus::RestoreError;
+
 use super::kind::Kind;
 use super::map::Entries;
 use super::{AnyChange, Probe};
@@ -12,7 +14,6 @@ use crate::protocol::collections::element::{AnyKey, KeyType};
 use crate::protocol::collections::history::Noted;
 use crate::protocol::collections::snapshot::malformed;
 use crate::protocol::collections::{Reply, SetChange};
-use crate::protocol::consensus::RestoreError;
 
 /// The collector of changes.
 type Changes = Noted<AnyChange>;

@@ -2,6 +2,8 @@
 
 use std::vec::Vec as Several;
 
+use smalti_consensus::RestoreError;
+
 use super::AnyChange;
 use super::kind::Kind;
 use super::map::Entries;
@@ -13,7 +15,6 @@ use crate::protocol::collections::command::Failure;
 use crate::protocol::collections::history::Noted;
 use crate::protocol::collections::value::{AnyValue, ValueType};
 use crate::protocol::collections::{OutOfBounds, Reply, VecChange};
-use crate::protocol::consensus::RestoreError;
 
 /// The collector of changes.
 type Changes = Noted<AnyChange>;

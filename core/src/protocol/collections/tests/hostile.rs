@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use smalti_consensus::COMMAND_LEN_MAX;
 
 use super::operations::{
     CellOperation, MapOperation, OnceOperation, QueueItem, QueueOperation, VecOperation,
 };
 use super::*;
 use crate::protocol::collections::{Cell, Map, Once, PriorityQueue, Value, Vec as Items};
-use crate::protocol::consensus::COMMAND_LEN_MAX;
 
 type Prices = Map<String, u16>;
 

@@ -19,6 +19,7 @@ use proptest::prelude::*;
 use serde::Serialize;
 use smalti_base::id::Digest;
 use smalti_base::wire;
+use smalti_consensus::{Index, RestoreError};
 
 use self::operations::Written;
 use super::codec::Decoder;
@@ -27,7 +28,6 @@ use super::contents::PutError;
 use super::{
     AnyChange, Collection, Command, History, OutOfBounds, Outcome, Reply, SchemaConflict, Schemas,
 };
-use crate::protocol::consensus::{Index, RestoreError};
 
 /// A machine whose contents are seen as what they are.
 struct Machine<C> {

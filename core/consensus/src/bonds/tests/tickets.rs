@@ -1,0 +1,152 @@
+//! A group that asks for tickets.
+
+use smalti_base::id::Incarnation;
+use smalti_base::time::Duration;
+use smalti_base::wire::{CloseCode, Side};
+
+use super::super::*;
+use super::hostile::{Case, EXPORTER, LOCAL, PEER, refuse};
+use super::world::{BY_TICKET, SECOND, World, group, key};
+use crate::keys::WriteAccess;
+
+#[test]
+fn members_bond_once_both_take_the_other_s_ticket() {
+    let mut world = World::with_groups(1, 3, &[BY_TICKET]);
+    world.admit(0, 1, false);
+    world.run(SECOND * 2);
+    assert!(world.are_bonded(BY_TICKET, 0, 2) && world.are_bonded(BY_TICKET, 1, 2));
+    assert!(!world.is_bonded(0, BY_TICKET, 1) && !world.is_bonded(1, BY_TICKET, 0));
+    let refused = |world: &World, index: usize, expected| {
+        let events = &world.node(index).events;
+        let is_expected =
+            |event: &Event| matches!(event, Event::Refused { why, .. } if *why == expected);
+        events.iter().any(is_expected)
+    };
+    assert!(refused(&world, 1, Refusal::TicketRejected));
+    // With a new ticket it is let in soon, however long it has been turned away.
+    world.run(SECOND * 200);
+    world.admit(0, 1, true);
+    world.run(SECOND * 6);
+    assert!(world.are_bonded(BY_TICKET, 0, 1));
+    // What expires ends the bond at both ends.
+    world.admit(1, 0, false);
+    world.run(SECOND / 4);
+    assert!(!world.is_bonded(0, BY_TICKET, 1) && !world.is_bonded(1, BY_TICKET, 0));
+    assert!(refused(&world, 1, Refusal::NoTicket));
+}
+
+/// Two nodes with a link, of which node 1 is in the group that asks for tickets. An offer times out after half a second.
+fn linked() -> World {
+    let mut world = World::new(1, 2);
+    world.config.handshake_timeout = SECOND / 2;
+    for index in 0..2 {
+        world.start(index);
+        world.join(index, 1, 1);
+    }
+    world.join(1, BY_TICKET, BY_TICKET);
+    world.run(SECOND);
+    world
+}
+
+/// Node 0 offers a bond, and stops taking the ticket of node 1 at each moment of the next second and a half.
+fn assert_that_an_offer_ends_with_the_ticket(peer_pauses_for: Duration) {
+    for millis in (0..1_500).step_by(10) {
+        let mut world = linked();
+        world.pause(1, peer_pauses_for);
+        world.join(0, BY_TICKET, BY_TICKET);
+        world.run(Duration::from_millis(millis));
+        world.admit(0, 1, false);
+        world.run(SECOND * 2);
+        let bonds = [(0, 1), (1, 0)].map(|(at, with)| world.is_bonded(at, BY_TICKET, with));
+        assert_eq!(bonds, [false; 2], "rejected after {millis} ms");
+    }
+}
+
+#[test]
+fn an_offer_that_the_peer_holds_ends_with_the_peer_s_ticket() {
+    assert_that_an_offer_ends_with_the_ticket(Duration::ZERO);
+}
+
+#[test]
+fn an_offer_that_has_timed_out_ends_with_the_peer_s_ticket() {
+    assert_that_an_offer_ends_with_the_ticket(SECOND);
+}
+
+#[test]
+fn a_node_that_leaves_while_it_holds_an_offer_bonds_at_once_when_it_is_back() {
+    for millis in 0..100 {
+        let mut world = linked();
+        world.join(0, BY_TICKET, BY_TICKET);
+        world.run(Duration::from_millis(millis));
+        world.leave(1, BY_TICKET);
+        world.join(1, BY_TICKET, BY_TICKET);
+        world.run(SECOND / 4);
+        assert!(world.are_bonded(BY_TICKET, 0, 1), "left after {millis} ms");
+    }
+}
+
+/// A peer that knows the group's key, and has no ticket.
+fn is_let_in_by_its_ticket_alone(config: Config) {
+    let offer = |config: Config| {
+        let mut peer = Case::of(PEER, config);
+        peer.input(Input::LinkOpened {
+            link: LinkId(1),
+            peer: LOCAL,
+            incarnation: Incarnation::from_bytes([1; 16]),
+            side: Side::Dialer,
+            exporter: EXPORTER,
+            is_listened_to: false,
+        });
+        let groups = [group(1)].into();
+        peer.input(Input::Peer {
+            peer: LOCAL,
+            groups,
+        });
+        peer.said()
+    };
+    let offer = offer(config.clone());
+    let mut case = Case::of(LOCAL, config);
+    case.input(Input::Left(group(1)));
+    case.input(Input::Joined {
+        group: group(1),
+        key: key(1),
+        access: WriteAccess::Open,
+        by_ticket: true,
+    });
+    case.open(1, PEER, 1, EXPORTER);
+    case.say(&offer);
+    assert_eq!(case.said(), [], "it is not known yet");
+    let admitted = |is_admitted| Input::Admitted {
+        group: group(1),
+        peer: PEER,
+        is_admitted,
+    };
+    case.input(admitted(Some(false)));
+    assert_eq!(case.said(), [refuse(1, CloseCode::GROUP_TICKET_REJECTED)]);
+    case.say(&offer);
+    assert_eq!(case.said(), [refuse(1, CloseCode::GROUP_TICKET_REJECTED)]);
+    assert_eq!(case.bonds.topology(group(1)).count(), 0);
+    // Now what it has offered is held until it is known, and then taken up.
+    case.input(admitted(None));
+    case.say(&offer);
+    assert_eq!(case.said(), []);
+    case.input(admitted(Some(true)));
+    assert!(matches!(case.said()[..], [Item::Offer { reply: true, .. }]));
+}
+
+#[test]
+fn who_knows_the_key_and_has_no_ticket_stays_outside() {
+    is_let_in_by_its_ticket_alone(Config::default());
+}
+
+#[cfg(smalti_mutants)]
+#[test]
+fn deliberate_bugs_are_noticed() {
+    use smalti_base::{Mutant, assert_noticed};
+    let noticed_by: [(Mutant, fn(Config)); 1] =
+        [(Mutant::TicketNotAsked, is_let_in_by_its_ticket_alone)];
+    assert_noticed(&noticed_by, |mutant| Config {
+        mutant: Some(mutant),
+        ..Config::default()
+    });
+}

@@ -1,0 +1,291 @@
+//! What happens to the machine, and what it wants done.
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+
+use super::creation::{Statement, Verdict};
+use super::entry::{Commands, SessionId};
+use super::messages::Envelope;
+use super::outputs::Outputs;
+use super::remains::Stalled;
+use super::rules::Difference;
+use super::store::{StorageError, Write};
+use super::types::{Generation, Index, Member, Position, Sequence, Term, Version};
+
+/// What happens to the machine.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// There is a bond with the peer: messages can be sent to it.
+    Bonded(PeerId),
+    /// There is a bond with a peer that has not proved that it may write, in a group where that has to be proved. It is
+    /// served, but never a voter, and nothing that it says of the group counts.
+    BondedReader(PeerId),
+    /// There is none any more.
+    Unbonded(PeerId),
+    /// The node of a bonded peer is heard, and from now on it is said when it no longer is: [at once](Self::Silent), or by the end of the bond.
+    /// Where that is so of all members, a group in which nothing happens needs hardly any heartbeats.
+    Heard(PeerId),
+    /// The node of a bonded peer is not heard any more: it may be gone.
+    Silent(PeerId),
+    /// A message from a bonded peer.
+    Message(PeerId, Envelope),
+    /// All writes up to this one are durable.
+    Persisted(WriteId),
+    /// A write failed; what the disk holds of it is unknown.
+    PersistFailed(StorageError),
+    /// What discovery says of the group, whenever it changes.
+    Surroundings(Surroundings),
+    /// What the decider says of the group, as the answer to the last [statement](Output::State). `None`: it cannot be reached.
+    Decided(Option<Verdict>),
+    /// A command of this node's, to be applied exactly once.
+    Execute(CallId, Bytes),
+    /// Commands of this node's, each to be applied exactly once. The calls are numbered from this one on; no command
+    /// is longer than [`COMMAND_LEN_MAX`](crate::COMMAND_LEN_MAX), and each is a command: none stands in the place of
+    /// one that was given up.
+    ExecuteMany(CallId, Commands),
+    /// The caller of a command waits no longer; if it was not applied yet, it is not to be.
+    GiveUp(CallId),
+    /// A linearizable read.
+    Read(ReadId),
+    /// The leader is to hand over to the voter that is furthest, if there is one.
+    TransferLeadership,
+    /// An operator says that a voter is gone for good: the leader is to remove it. Ignored where the leader hears it.
+    Remove(PeerId),
+    /// The node leaves the group for good, once the others can go on without it.
+    Leave,
+    /// The node waits until it [may be stopped](crate::Status::may_stop).
+    AskToStop,
+    /// The node ends now, and is never the same member again: the last input.
+    Depart,
+    /// An operator wants a group that [has lost its quorum](Event::Stalled) to go on from what is left, without proof that the
+    /// others are gone. Ignored where it goes on by itself, and at a member that may only read.
+    Recover,
+}
+
+/// What is known of a group beyond the bonds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Surroundings {
+    /// Some member has advertised a generation: no other may be created.
+    pub is_created: bool,
+    /// Candidates are known of that there is no bond with, or a configured bootstrap peer has not
+    /// answered yet.
+    pub incomplete: bool,
+}
+
+/// What the machine wants done.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// Send to a bonded peer. May be lost; nothing rests on its arrival.
+    Send(PeerId, Envelope),
+    /// Write, and say when it is durable. Writes are numbered without gaps; carried out in order.
+    Persist(WriteId, Box<Write>),
+    /// Tell the decider, in place of what was stated before, and again whenever the connection to it is new. `None`: what
+    /// the node does in the group concerns no decider.
+    State(Option<Box<Statement>>),
+    /// Tell whoever is interested.
+    Event(Event),
+    /// Calls have ended, from this one on: as many as the outcome [tells of](Outcome::count).
+    Ended(CallId, Outcome),
+    /// The state now shows all that the read must see: read it before the next input.
+    ReadReady(ReadId, Version),
+    /// The read cannot be answered.
+    ReadFailed(ReadId, ReadError),
+    /// A peer that may only read has said what only writers say. None that keeps to the protocol does: end the bond.
+    Overstepped(PeerId),
+    /// The machine does nothing any more.
+    Stopped(StopReason),
+}
+
+impl Output {
+    /// The calls that have ended, if that is what it says, and how each of them has.
+    pub fn completions(&self) -> impl Iterator<Item = (CallId, Outcome)> {
+        let ended = match self {
+            Self::Ended(first, outcome) => Some((first.0, outcome)),
+            _ => None,
+        };
+        let calls = ended
+            .into_iter()
+            .flat_map(|(first, outcome)| (first..).zip(outcome.each()));
+        calls.map(|(call, outcome)| (CallId(call), outcome))
+    }
+}
+
+/// Numbers the writes of one machine, from 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WriteId(pub u64);
+
+/// Names a call of `Execute`; chosen by the caller, never used twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallId(pub u64);
+
+/// Names a read; chosen by the caller, never used twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ReadId(pub u64);
+
+/// The outcome of commands, from the log to the caller: of one, or of several that were made together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// All of them were applied, once, in one entry, with these outputs.
+    Applied(Version, Outputs),
+    /// It was applied once, but what the state machine gave is no longer kept.
+    OutputLost {
+        /// The session.
+        session: SessionId,
+        /// Its place there.
+        sequence: Sequence,
+    },
+    /// It was given up before it was applied, and never will be.
+    GivenUp,
+    /// It was refused before anything was done for it.
+    Rejected(Rejection),
+    /// It may have been applied or not: the session ended, or the node stopped.
+    Unknown,
+    /// The generation was discarded for another: whatever became of the command there, it is not part of what
+    /// goes on.
+    Discarded {
+        /// The one that has ended.
+        generation: Generation,
+        /// The one that goes on.
+        into: Generation,
+    },
+}
+
+impl Outcome {
+    /// How many commands it tells of.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        match self {
+            Self::Applied(_, outputs) => outputs.len(),
+            _ => 1,
+        }
+    }
+
+    /// The same for each of them by itself.
+    pub fn each(&self) -> impl Iterator<Item = Self> {
+        (0..self.count()).map(move |place| match self {
+            Self::Applied(version, outputs) => {
+                Self::Applied(*version, outputs.slice(place..place + 1))
+            }
+            outcome => outcome.clone(),
+        })
+    }
+}
+
+/// Why a command was refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    /// It is too long.
+    #[error("the command has {len} bytes; the limit is {limit}: split it")]
+    TooLong {
+        /// Its length.
+        len: usize,
+        /// The longest allowed.
+        limit: usize,
+    },
+    /// Too much waits already.
+    #[error("{waiting} commands wait for the group already; wait for some of them to end")]
+    Busy {
+        /// How many wait.
+        waiting: usize,
+    },
+    /// This member may only read.
+    #[error("this node may only read: the group's write key is needed to write")]
+    ReadOnly,
+    /// The machine has stopped.
+    #[error("the group has stopped on this node")]
+    Stopped,
+}
+
+/// Why a read was not answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    /// Too many wait already.
+    #[error("too many reads wait for the group already; wait for some of them to end")]
+    Busy,
+    /// The generation that it was asked of was discarded for another.
+    #[error(
+        "the group has merged with another one of the same key, which had more data; ask again"
+    )]
+    Discarded,
+    /// No majority confirmed in time that the leader still leads.
+    #[error("no majority of the group's voters answered in time; try again")]
+    TimedOut,
+    /// The machine has stopped.
+    #[error("the group has stopped on this node")]
+    Stopped,
+}
+
+/// Why a machine does nothing any more.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StopReason {
+    /// The disk failed.
+    Storage(StorageError),
+    /// It left the group.
+    Left,
+    /// A snapshot cannot be read by this state machine.
+    Snapshot(String),
+    /// An option of this node is not that of the group.
+    Differs(Difference),
+}
+
+/// What others may want to know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The node belongs to a generation now.
+    Joined(Generation),
+    /// It has left a creation that could never be completed, or a generation that has lost its quorum and in which it had
+    /// nothing, for another.
+    LeftGeneration(Generation),
+    /// It follows this leader now; `None` while it knows of none.
+    Leader(Term, Option<Member>),
+    /// The log is committed up to here, and applied.
+    Committed(Index),
+    /// A snapshot was installed: the state has moved here without applying what lies between.
+    Restored(Index),
+    /// It votes now, or no longer.
+    Voting(bool),
+    /// The generation that it belonged to was discarded for another, to which it belongs now. Its state machine
+    /// is as it was before any command. Calls and reads that were open end as discarded. A member that may only read also
+    /// gives one up that has not ended, as far as is known, where all those that may write are elsewhere.
+    Discarded(Box<Discarded>),
+    /// The group has lost its quorum: so many voters are silent that nobody can be elected, and it is not proved that they
+    /// are gone. Told once; what is missing may change.
+    Stalled(Box<Stalled>),
+    /// The group goes on in another generation, from what was left of the one before. Calls that had been sent end as
+    /// unknown, and reads are asked again.
+    Recovered(Box<Recovery>),
+    /// A peer has other options than this node. Where they are not [`Difference::Creation`], neither counts the other.
+    Differs(PeerId, Difference),
+}
+
+/// How a member's group has gone on after too many of its voters were gone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recovery {
+    /// The generation that could not go on, and how far the member had applied its log.
+    pub parent: Version,
+    /// The one that goes on.
+    pub generation: Generation,
+    /// Where the log ended that it goes on from. What lay above, or in its place elsewhere, is lost.
+    pub at: Position,
+    /// It was proved that the one before could not go on; else an operator has said so, or `recover_after` has passed.
+    pub is_proved: bool,
+    /// The state that the member had, as chunks for [`StateMachine::restore`](crate::StateMachine::restore). `None` where
+    /// all that it knew to be committed is part of what goes on.
+    pub state: Option<Vec<Bytes>>,
+}
+
+/// The state that a member has discarded, and how far it had come.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Discarded {
+    /// The generation that has ended, and how far the member had applied its log.
+    pub version: Version,
+    /// The generation that goes on.
+    pub into: Generation,
+    /// Commands of clients that the state holds.
+    pub commands: u64,
+    /// Commands of clients that were applied in that generation in all: more than the state holds where the
+    /// member was told of the end before it had applied everything.
+    pub commands_in_all: u64,
+    /// The state that was discarded, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
+    pub state: Vec<Bytes>,
+}

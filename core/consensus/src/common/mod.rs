@@ -1,0 +1,57 @@
+//! Entries, messages, snapshots and configuration that the other modules share.
+
+pub(crate) mod access;
+mod certificate;
+mod config;
+mod configuration;
+mod creation;
+mod entry;
+mod io;
+mod messages;
+mod outputs;
+mod remains;
+mod restoring;
+mod rules;
+mod state_machine;
+mod status;
+mod store;
+mod types;
+mod weight;
+
+pub use certificate::{Certificate, Kept, Offer, Stretch};
+pub(crate) use config::TIME_MAX;
+pub use config::{
+    Config, ConfigError, CreationRule, LeadershipPreference, StorageClass, VOTERS_MAX,
+};
+pub use configuration::Configuration;
+pub use creation::{Answer, Created, Report, Standing, Statement, Verdict};
+pub(crate) use entry::SEQUENCE_MAX;
+pub use entry::{
+    Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, Owner, Payload,
+    SessionId,
+};
+pub use io::{
+    CallId, Discarded, Event, Input, Outcome, Output, ReadError, ReadId, Recovery, Rejection,
+    StopReason, Surroundings, WriteId,
+};
+pub use messages::{
+    Append, AppendOutcome, AppendReply, CommandSchema, Envelope, Hello, Inquiry, Merge, Message,
+    RecoveryPromise, Relay, Vote, VoteRequest,
+};
+pub use outputs::{Outputs, OutputsBuilder};
+pub(crate) use remains::NAMED_MAX;
+pub use remains::{Part, Remains, Stalled};
+pub use restoring::{RestoreOutcome, RestoreStep};
+pub use rules::{BACKUPS_SINCE, CONDITIONS_SINCE, Difference, RULES_RELEASE, Rules, Terms};
+pub use state_machine::{ApplyContext, FrozenState, RestoreError, StateMachine};
+pub use status::{Identity, Role, Status};
+pub(crate) use store::chunk_digest;
+pub use store::{
+    HardState, Manifest, Recovered, Snapshot, StagedChunk, Storage, StorageError, Write,
+};
+pub(crate) use types::TERM_MAX;
+pub use types::{
+    Charter, Generation, Index, Member, ParsePositionError, Position, Run, Runs, Sequence, Term,
+    Version,
+};
+pub use weight::{Ancestor, Phase, SEALS, Seal, Seals, Weight};

@@ -1,0 +1,735 @@
+//! The machine: it owns the parts, and carries to each what concerns it.
+
+mod catching_up;
+mod going_over;
+mod keeping;
+mod messages;
+mod recover;
+mod snapshots;
+
+use std::cell::Cell;
+
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::time::Instant;
+use smalti_base::{Machine, mutant};
+
+use self::going_over::Following;
+use super::certificates::Certifier;
+use super::former::Former;
+use super::reads::{Asker, Asking};
+use super::state::Group;
+use super::terms::Own;
+use crate::keys::WriteKey;
+use crate::raft::{CatchUp, Pulse, Reader, Saving, SnapshotShelf};
+use crate::replica::{Client, Replica};
+use crate::{
+    CallId, Commands, Config, Entry, Envelope, Event, Identity, Index, Input, Merge, Message,
+    Outcome, Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection,
+    RestoreError, Role, Run, StateMachine, Statement, Status, StopReason, StorageError, Version,
+    WriteId,
+};
+
+/// Entries that a leader has not committed yet, at most: what comes above is left to be sent again.
+const UNCOMMITTED_MAX: u64 = 65_536;
+/// Their bytes, at most, but for the last of them.
+const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
+/// Full scans of the invariants run once in so many calls.
+const FULL_CHECK_EVERY: u32 = 1_024;
+
+/// A member of a group.
+///
+/// Driven like every [`Machine`], with one freedom more: a driver may hand over several inputs before it
+/// drains the outputs. What they have in common, one write and one append to each member, is then made
+/// once.
+pub struct GroupMachine<S: StateMachine> {
+    group: Group,
+    replica: Replica<S>,
+    client: Client,
+    asking: Asking,
+    catch_up: Option<CatchUp>,
+    /// The snapshot of a generation that was recovered from ours, on its way.
+    following: Option<Following>,
+    certifier: Certifier,
+    shelf: SnapshotShelf,
+    saving: Saving,
+    /// What the log was cut for the last time by: the lowest index wanted, and the changes of the shelf.
+    compacted: (Index, u64),
+    now: Instant,
+    /// Something was handled since the outputs were last drained.
+    is_turn_open: bool,
+    checks: Cell<u32>,
+}
+
+impl<S: StateMachine> GroupMachine<S> {
+    /// A member that starts at `now`, with what its store gave back; `rng` must not be one that an earlier
+    /// incarnation of it has had. `state` is the state before any command. `config` is expected to be
+    /// [valid](Config::validate).
+    ///
+    /// # Errors
+    /// Where what was recovered is not of this state machine, or is of a later version of the library, or the log does not go on from
+    /// the snapshot.
+    pub fn new(
+        now: Instant,
+        identity: Identity,
+        config: Config,
+        recovered: Option<Recovered>,
+        state: S,
+        rng: ChaCha8Rng,
+    ) -> Result<Self, RestoreError> {
+        Self::of_release(RULES_RELEASE, now, identity, config, recovered, state, rng)
+    }
+
+    /// The same as an earlier or a later version of the library does it, which [knows the rules](crate::Rules) up
+    /// to release `knows`. For tests of upgrades.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn of_release(
+        knows: u16,
+        now: Instant,
+        identity: Identity,
+        config: Config,
+        recovered: Option<Recovered>,
+        state: S,
+        rng: ChaCha8Rng,
+    ) -> Result<Self, RestoreError> {
+        if let Some(recovered) = &recovered {
+            recovered.check().map_err(RestoreError)?;
+        }
+        let entries = recovered.iter().flat_map(|recovered| &recovered.entries);
+        let own = Own {
+            machine: state.signature(),
+            knows,
+        };
+        if let Some(difference) = entries
+            .filter_map(|entry| own.difference_from(entry))
+            .next()
+        {
+            return Err(RestoreError(difference.to_string()));
+        }
+        let (storage, forward_timeout) = (config.storage, config.forward_timeout);
+        let mut shelf = SnapshotShelf::new(&config);
+        let group = Group::new(now, identity, config, own, recovered.as_ref(), rng);
+        let owner = Owner {
+            member: group.raft.me(),
+            run: group.raft.run(),
+        };
+        let mut replica = Replica::new(group.config.clone(), owner, state).knowing(knows);
+        let mut saved = Index::ZERO;
+        if let Some(snapshot) = recovered.and_then(|recovered| recovered.snapshot) {
+            let snapshot = std::sync::Arc::new(snapshot);
+            replica.install(&snapshot)?;
+            saved = snapshot.manifest.position.index;
+            shelf.put(now, snapshot);
+        }
+        Ok(Self {
+            client: Client::new(owner, forward_timeout),
+            asking: Asking::new(group.raft.run().id),
+            catch_up: None,
+            following: None,
+            certifier: Certifier::default(),
+            saving: Saving::new(storage, saved),
+            group,
+            replica,
+            shelf,
+            compacted: (Index::ZERO, 0),
+            now,
+            is_turn_open: true,
+            checks: Cell::new(0),
+        })
+    }
+
+    /// The same as a member that may only read: it observes, and never votes, creates the group or writes, whatever its store says of it.
+    /// For groups in which writers prove themselves, where the others would not listen to it.
+    #[must_use]
+    pub fn reading_only(mut self) -> Self {
+        self.group.raft.only_read();
+        self
+    }
+
+    /// The same as a member that knows this key: members that may only read keep the state for it, should all writers be gone,
+    /// and it knows by the key that what they give back is the state of the group.
+    #[must_use]
+    pub fn writing_with(mut self, key: WriteKey) -> Self {
+        self.group.write_key = Some(key);
+        self
+    }
+
+    /// The run of this member.
+    #[must_use]
+    pub const fn run(&self) -> Run {
+        self.group.raft.run()
+    }
+
+    /// A message of this member that no machine takes in: it is for who runs the addressee's.
+    #[must_use]
+    pub const fn envelope(&self, message: Message) -> Envelope {
+        let raft = &self.group.raft;
+        Envelope {
+            from: raft.me().incarnation,
+            run: raft.run(),
+            to: None,
+            generation: raft.generation(),
+            relay: None,
+            message,
+        }
+    }
+
+    /// Where the member stands.
+    #[must_use]
+    pub fn status(&self) -> Status<'_> {
+        let (group, raft) = (&self.group, &self.group.raft);
+        Status {
+            me: raft.me(),
+            generation: raft.generation(),
+            role: group.role(),
+            term: raft.term(),
+            leader: raft.leader().filter(|_| !group.is_stopped()),
+            last: raft.last(),
+            commit: raft.commit(),
+            applied: self.replica.applied().index,
+            commands: self.replica.commands(),
+            is_catching_up: self.catch_up.is_some(),
+            release: self.replica.rules().release,
+            phase: *self.replica.standing().phase(),
+            stalled: group.recovering.stalled(),
+            sought: &group.recovering.sought,
+            may_stop: group.may_stop(self.now),
+            kept_from: raft.log().kept_from(),
+            configuration: raft.log().configuration(),
+        }
+    }
+
+    /// The state, as far as it is [applied](Status::applied).
+    #[must_use]
+    pub const fn state(&self) -> &S {
+        self.replica.state()
+    }
+
+    /// How the member runs.
+    pub const fn config(&self) -> &Config {
+        &self.group.config
+    }
+
+    /// What is to be said to the [decider](crate::creation) where the member ends for good, if it has ever been told
+    /// anything. The machine must not be driven on.
+    #[must_use]
+    pub fn farewell(&self) -> Option<Box<Statement>> {
+        self.group.farewell().map(Box::new)
+    }
+
+    /// The node as a former member, once it has left for good; `None` where no member could wait for it. The machine must not
+    /// be driven on, and nothing that it has stored may ever come back. `incarnation` is one that nobody has had.
+    #[must_use]
+    pub fn former(&self, incarnation: Incarnation) -> Option<Former> {
+        self.group.former(incarnation)
+    }
+
+    /// The entry at `index`, if it is kept.
+    #[must_use]
+    pub fn entry(&self, index: Index) -> Option<&Entry> {
+        self.group.raft.log().entry(index)
+    }
+
+    /// The state has come to what a read must see.
+    fn answer(&mut self, asker: Asker, applied: Index) {
+        let Some(generation) = self.group.raft.generation() else {
+            return;
+        };
+        match asker {
+            Asker::Caller(id) => {
+                let version = Version {
+                    generation,
+                    index: applied,
+                };
+                self.group
+                    .ctx
+                    .outputs
+                    .push_back(Output::ReadReady(id, version));
+            }
+            Asker::Other(member, round) => {
+                if let Some(weight) = self.replica.weight() {
+                    let answer = Message::Merge(Merge::Weight { round, weight });
+                    self.group.send_to(member, answer);
+                }
+            }
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        let leading = self.group.raft.leading();
+        let bytes = leading.map_or(0, |leading| leading.backlog.bytes());
+        let settled = self
+            .group
+            .raft
+            .commit()
+            .min(self.group.ctx.disk.durable_last());
+        let entries = self.group.raft.last().index.0 - settled.0;
+        entries >= UNCOMMITTED_MAX || bytes >= UNCOMMITTED_BYTES_MAX
+    }
+
+    // ---- The turn ----
+
+    /// Does what all that was handled since the last turn calls for.
+    fn turn(&mut self) {
+        let now = self.now;
+        if self.group.is_stopped() {
+            self.end_all();
+            return;
+        }
+        self.group.end_relays(now);
+        self.note_left_generation();
+        if self.group.is_stopped() {
+            self.end_all();
+            return;
+        }
+        self.group.go_on_regaining(now);
+        self.group.go_on_creating(now);
+        self.group.go_on_forming(now);
+        self.go_on_recovering(now);
+        if self.group.role() == Role::Leader {
+            // A leader has all that was committed.
+            self.catch_up = None;
+        }
+        self.go_on_catching_up(now);
+        loop {
+            self.commit_and_apply(now);
+            self.hand_over_reads(now);
+            let last = self.group.raft.last();
+            self.group.go_on_stopping(now);
+            self.group.go_on_leaving(now);
+            self.group.raft.let_leavers_go(&mut self.group.ctx, now);
+            if self.group.is_stopped() {
+                self.end_all();
+                return;
+            }
+            // Where a change leaves one voter, no answer would come to have it committed.
+            if self.group.raft.last() == last {
+                break;
+            }
+        }
+        self.group.introduce(now);
+        self.group.state_to_decider();
+        self.certify(now);
+        self.group.raft.take_up_early_reads();
+        let may_sleep = self.may_sleep(now);
+        self.group
+            .raft
+            .replicate(&mut self.group.ctx, now, may_sleep);
+        self.group.raft.confirm_reads(&mut self.group.ctx);
+        self.end_reads(now);
+        self.go_on_compacting(now);
+        self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
+        if self.group.is_stopped() {
+            self.end_all();
+        }
+    }
+
+    fn commit_and_apply(&mut self, now: Instant) {
+        loop {
+            self.group.raft.advance_commit(&self.group.ctx, now);
+            self.apply(now);
+            self.note_standing(now);
+            self.hand_over_calls(now);
+            // With a single voter in memory, what was just appended is committed.
+            let before = self.group.raft.commit();
+            self.group.raft.advance_commit(&self.group.ctx, now);
+            if self.group.raft.commit() == before {
+                break;
+            }
+        }
+    }
+
+    /// Whether nothing but Raft's rules would want the leader to go on.
+    fn may_sleep(&self, now: Instant) -> bool {
+        self.group.takes_commands(now)
+            && self.replica.applied().index == self.group.raft.commit()
+            && self.group.leaving.is_none()
+    }
+
+    fn apply(&mut self, now: Instant) {
+        let Some(generation) = self.group.raft.generation() else {
+            return;
+        };
+        let before = self.replica.applied().index;
+        let mut next = before.next();
+        while next <= self.group.raft.commit() {
+            let Some(entry) = self.group.raft.log().entry(next) else {
+                debug_assert!(false, "entry {next} is committed and not there");
+                break;
+            };
+            if let Some(difference) = self.group.own.difference_from(entry) {
+                self.group.stop(StopReason::Differs(difference));
+                return;
+            }
+            let client = &mut self.client;
+            self.replica.apply(entry, &mut |applied| {
+                client.applied(now, generation, applied);
+            });
+            next = next.next();
+        }
+        let applied = self.replica.applied().index;
+        if applied > before {
+            self.group.event(Event::Committed(applied));
+            self.group.note_voting();
+        }
+        self.complete_calls();
+    }
+
+    fn note_standing(&mut self, now: Instant) {
+        // What was applied is of the generation before where it was left since.
+        if self.replica.generation() == self.group.raft.generation() {
+            self.group.rules = Some(self.replica.rules());
+            let come = (self.replica.applied().index, self.replica.commands());
+            self.group.note_standing(now, self.replica.standing(), come);
+        }
+    }
+
+    /// Hands this node's commands to the leader, which it may be itself.
+    fn hand_over_calls(&mut self, now: Instant) {
+        // Nobody would open a session for it.
+        if !self.group.raft.may_write() {
+            return;
+        }
+        let reachable = self.group.raft.reachable_leader(&self.group.ctx);
+        if reachable == Some(self.group.raft.me())
+            && (!self.group.takes_commands(now) || self.is_full())
+        {
+            self.client.put_off(now);
+            return;
+        }
+        let outgoing = self.client.outgoing(now, reachable, self.group.raft.term());
+        let Some(leader) = reachable else {
+            return;
+        };
+        let owner = if outgoing.open {
+            self.follow_former_runs()
+        } else {
+            self.client.owner()
+        };
+        if leader == self.group.raft.me() {
+            if outgoing.open {
+                self.group.append_own(Payload::Open(owner));
+            }
+            for batch in outgoing.batches {
+                self.group.append_own(Payload::Commands(batch));
+            }
+        } else {
+            if outgoing.open {
+                let run = owner.run;
+                self.group.send_to(leader, Message::OpenSession { run });
+            }
+            if !outgoing.batches.is_empty() {
+                let batches = outgoing.batches;
+                self.group.send_to(leader, Message::Forward { batches });
+            }
+        }
+    }
+
+    /// The member that the session is to be opened for. Where our store was rolled back, the sessions know of a run of ours that is later
+    /// than the present one by its number, and none is opened for one that comes before it: it is called the next after
+    /// that one (schedule H26).
+    ///
+    /// In sessions alone: that our run has a lower number is how others know that we have forgotten what we promised.
+    fn follow_former_runs(&mut self) -> Owner {
+        let owner = self.client.owner();
+        let Some(boot) = self.replica.sessions().boot_after(owner) else {
+            return owner;
+        };
+        let run = Run { boot, ..owner.run };
+        let owner = Owner { run, ..owner };
+        self.client.be_called(owner);
+        self.replica.be_called(owner);
+        owner
+    }
+
+    fn hand_over_reads(&mut self, now: Instant) {
+        let (leader, term) = (
+            self.group.raft.reachable_leader(&self.group.ctx),
+            self.group.raft.term(),
+        );
+        let retry = self.group.config.query_timeout / 4;
+        for id in self.asking.outgoing(now, leader, term, retry) {
+            match leader {
+                Some(leader) if leader == self.group.raft.me() => {
+                    self.group
+                        .raft
+                        .read_index(&mut self.group.ctx, Reader::Local(id));
+                }
+                Some(leader) => self.group.send_to(leader, Message::ReadIndex { id }),
+                None => {}
+            }
+        }
+    }
+
+    fn end_reads(&mut self, now: Instant) {
+        for (id, index) in self.group.raft.take_read_indexes() {
+            self.asking.answered(id, index);
+        }
+        let applied = self.replica.applied().index;
+        // Another generation may go on by now, whose commands are not in this state.
+        if self.group.standing.is_open() || mutant!(self.group.config, ReadWhileSealed) {
+            while let Some(reader) = self.asking.poll_ready(applied) {
+                self.answer(reader, applied);
+            }
+        }
+        self.asking.expire(now, &mut self.group.ctx.outputs);
+    }
+
+    /// A creation was left: nothing of it goes on.
+    fn note_left_generation(&mut self) {
+        let owner = Owner {
+            member: self.group.raft.me(),
+            run: self.group.raft.run(),
+        };
+        // Its run may have another number there.
+        if self.client.owner().member == owner.member {
+            return;
+        }
+        self.client.begin_anew(owner);
+        self.replica.leave_generation(owner);
+        self.asking.generation_left();
+        self.forget_transfers();
+    }
+
+    /// What was fetched, served and saved of a generation means nothing in the next.
+    fn forget_transfers(&mut self) {
+        self.catch_up = None;
+        self.following = None;
+        self.shelf = SnapshotShelf::new(&self.group.config);
+        self.compacted = (Index::ZERO, 0);
+        self.saving = Saving::new(self.group.config.storage, Index::ZERO);
+    }
+
+    fn complete_calls(&mut self) {
+        while let Some((first, outcome)) = self.client.poll_ended() {
+            let outputs = &mut self.group.ctx.outputs;
+            outputs.push_back(Output::Ended(first, outcome));
+        }
+    }
+
+    /// All that waits ends with the machine.
+    fn end_all(&mut self) {
+        self.client.stop();
+        self.complete_calls();
+        let outputs = &mut self.group.ctx.outputs;
+        self.asking.fail_all(ReadError::Stopped, outputs);
+        self.catch_up = None;
+    }
+
+    fn execute(&mut self, call: CallId, command: &[u8]) {
+        if !self.group.raft.may_write() {
+            self.reject(call, 1, &Rejection::ReadOnly);
+        } else if let Err(rejection) = self.client.execute(call, command) {
+            self.reject(call, 1, &rejection);
+        } else {
+            self.group.await_answer(self.now);
+        }
+    }
+
+    fn execute_many(&mut self, first: CallId, commands: Commands) {
+        let count = commands.count();
+        if !self.group.raft.may_write() {
+            self.reject(first, count, &Rejection::ReadOnly);
+        } else if let Err(rejection) = self.client.execute_many(first, commands) {
+            self.reject(first, count, &rejection);
+        } else {
+            self.group.await_answer(self.now);
+        }
+    }
+
+    fn reject(&mut self, first: CallId, count: u32, why: &Rejection) {
+        for call in (first.0..).take(count as usize) {
+            let outcome = Outcome::Rejected(why.clone());
+            let outputs = &mut self.group.ctx.outputs;
+            outputs.push_back(Output::Ended(CallId(call), outcome));
+        }
+    }
+
+    fn read(&mut self, now: Instant, id: ReadId) {
+        let patience = self.group.config.query_timeout;
+        if self.asking.ask(now, Asker::Caller(id), patience).is_err() {
+            let error = ReadError::Busy;
+            self.group
+                .ctx
+                .outputs
+                .push_back(Output::ReadFailed(id, error));
+        } else {
+            self.group.await_answer(now);
+        }
+    }
+
+    fn persisted(&mut self, now: Instant, write: WriteId) {
+        let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
+        ctx.disk.persisted(write, &mut ctx.outputs);
+        self.saving.persisted(&ctx.disk);
+        raft.count_votes(ctx, now);
+        self.group.note_leader(now);
+    }
+
+    fn fallen_silent(&mut self, now: Instant, peer: PeerId) {
+        let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
+        raft.on_silent(ctx, now, peer);
+        self.group.note_leader(now);
+    }
+
+    /// Wakes this member where it leads and something happens.
+    fn note_input(&mut self, now: Instant, input: &Input) {
+        let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
+        let wakes = match input {
+            Input::Persisted(_) => false,
+            Input::Message(_, envelope) => !envelope.message.is_level(),
+            _ => true,
+        };
+        raft.note_input(ctx, now, wakes);
+    }
+
+    /// A write has failed. What the disk holds of it is unknown, and a second try that succeeds says
+    /// nothing of the first: nothing is promised any more until the node is started again.
+    fn persist_failed(&mut self, error: StorageError) {
+        let ctx = &mut self.group.ctx;
+        if mutant!(self.group.config, FailedSyncRetried) {
+            let issued = ctx.disk.issued();
+            ctx.disk.persisted(issued, &mut ctx.outputs);
+        } else {
+            self.group.stop(StopReason::Storage(error));
+        }
+    }
+}
+
+impl<S: StateMachine> Machine for GroupMachine<S> {
+    type Input = Input;
+    type Output = Output;
+
+    fn handle(&mut self, now: Instant, input: Input) {
+        self.now = now;
+        self.is_turn_open = true;
+        if self.group.is_stopped() {
+            match input {
+                Input::Execute(call, command) => self.execute(call, &command),
+                Input::ExecuteMany(first, commands) => self.execute_many(first, commands),
+                Input::Read(id) => {
+                    let error = ReadError::Stopped;
+                    self.group
+                        .ctx
+                        .outputs
+                        .push_back(Output::ReadFailed(id, error));
+                }
+                _ => {}
+            }
+            return;
+        }
+        self.note_input(now, &input);
+        match input {
+            Input::Bonded(peer) => {
+                self.group.connected(now, peer, true);
+                self.sources_changed(now);
+            }
+            Input::BondedReader(peer) => {
+                self.group.connected(now, peer, false);
+                self.sources_changed(now);
+            }
+            Input::Unbonded(peer) => {
+                let known = self.group.ctx.peers.get(&peer);
+                let was_heard = known.is_some_and(|known| known.pulse == Pulse::Heard);
+                self.group.disconnected(peer);
+                self.shelf.forget(&peer);
+                self.sources_changed(now);
+                if was_heard {
+                    self.fallen_silent(now, peer);
+                }
+            }
+            Input::Heard(peer) => {
+                let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
+                raft.on_heard(ctx, now, peer);
+            }
+            Input::Silent(peer) => self.fallen_silent(now, peer),
+            Input::Message(peer, envelope) => self.message(now, peer, envelope),
+            Input::Persisted(write) => self.persisted(now, write),
+            Input::PersistFailed(error) => self.persist_failed(error),
+            Input::Surroundings(surroundings) => self.group.surroundings = surroundings,
+            Input::Decided(verdict) => self.group.on_decided(verdict),
+            Input::Execute(call, command) => self.execute(call, &command),
+            Input::ExecuteMany(first, commands) => self.execute_many(first, commands),
+            Input::GiveUp(call) => self.client.give_up(call),
+            Input::Read(id) => self.read(now, id),
+            Input::TransferLeadership => self.group.raft.transfer(&mut self.group.ctx, now),
+            Input::Remove(peer) => {
+                let (raft, ctx) = (&mut self.group.raft, &self.group.ctx);
+                raft.remove_silent(ctx, now, peer);
+            }
+            Input::Leave => self.group.leave(now),
+            Input::Depart => self.group.depart(),
+            Input::AskToStop => self.group.ask_to_stop(now),
+            Input::Recover => {
+                self.group.confirm();
+                self.group.order(now, true);
+            }
+        }
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        self.now = now;
+        self.is_turn_open = true;
+        if self.group.is_stopped() {
+            return;
+        }
+        self.group.raft.note_input(&self.group.ctx, now, false);
+        self.group.raft_due(now);
+        self.group.recovery_due(now);
+        self.group
+            .raft
+            .go_on_with_transfer(&mut self.group.ctx, now);
+        if let Some(catch_up) = &mut self.catch_up {
+            catch_up.handle_timeout(now);
+        }
+        if let Some(following) = &mut self.following {
+            following.handle_timeout(now);
+        }
+        self.shelf.handle_timeout(now);
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        if self.group.is_stopped() {
+            return None;
+        }
+        let own = [
+            (self.client.poll_timeout(), "calls"),
+            (self.asking.poll_timeout(), "reads"),
+            (self.shelf.poll_timeout(), "snapshot shelf"),
+            (
+                self.catch_up.as_ref().and_then(CatchUp::poll_timeout),
+                "catch-up",
+            ),
+            match &self.following {
+                Some(following) => (following.poll_timeout(), "state of another generation"),
+                None => (self.group.destination_due_at(), "merging"),
+            },
+        ];
+        let own = own.into_iter().filter_map(|(at, why)| Some((at?, why)));
+        own.chain(self.group.timeouts()).min()
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        if let Some(output) = self.group.next_output() {
+            return Some(output);
+        }
+        if std::mem::take(&mut self.is_turn_open) {
+            self.turn();
+        }
+        self.group.next_output()
+    }
+
+    fn check_invariants(&self) {
+        let checks = self.checks.get().wrapping_add(1);
+        self.checks.set(checks);
+        self.group.check(checks.is_multiple_of(FULL_CHECK_EVERY));
+        // What was left since the last turn is forgotten in the next one.
+        let is_left = self.group.raft.generation().is_none();
+        assert!(
+            self.replica.applied().index <= self.group.raft.commit() || is_left,
+            "only what is committed is applied"
+        );
+    }
+}

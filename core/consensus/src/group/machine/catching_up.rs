@@ -1,0 +1,119 @@
+//! Catching up: what is fetched from other members, and from whom.
+
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
+use super::{GroupMachine, UNCOMMITTED_MAX};
+use crate::raft::{CatchUp, Gained, Gap};
+use crate::{Index, Member, Position, StateMachine};
+
+impl<S: StateMachine> GroupMachine<S> {
+    /// The leader's append was taken, or found to lie beyond a gap.
+    pub(crate) fn appended(
+        &mut self,
+        now: Instant,
+        leader: Member,
+        is_gap: bool,
+        commit: Index,
+        kept_from: Index,
+    ) {
+        if !is_gap {
+            if let (Some(catch_up), Some(term)) = (
+                &mut self.catch_up,
+                self.group.raft.log().term_at(self.group.raft.commit()),
+            ) {
+                let position = Position {
+                    term,
+                    index: self.group.raft.commit(),
+                };
+                if !mutant!(self.group.config, SnapshotOverNewerLog) {
+                    catch_up.advance(now, position);
+                }
+            }
+            return;
+        }
+        let Some(generation) = self.group.raft.generation() else {
+            return;
+        };
+        let sources = self.sources();
+        match &mut self.catch_up {
+            Some(catch_up) if catch_up.has_sources() && !catch_up.is_complete() => {
+                // It may have begun under another leader.
+                catch_up.sources_changed(now, &sources, leader.peer);
+                catch_up.leader_at(now, commit, kept_from);
+            }
+            _ => {
+                let gap = Gap {
+                    generation,
+                    have: self.group.raft.commit(),
+                    target: commit,
+                    is_canonical: self.replica.state().is_canonical(),
+                };
+                let catch_up = CatchUp::new(
+                    now,
+                    &self.group.config,
+                    &gap,
+                    &sources,
+                    leader.peer,
+                    kept_from,
+                );
+                self.catch_up = Some(catch_up);
+            }
+        }
+    }
+
+    /// The members to fetch from: what those say that may only read could be anything.
+    fn sources(&self) -> Vec<(Member, Index)> {
+        let group = &self.group;
+        // One that has not heard yet who this member is would not answer. Our hello waits for the disk, and a request would overtake it.
+        let knows_us = |member: &Member| {
+            let contact = group.contacts.get(&member.peer);
+            contact.is_some_and(|it| it.pong > 0) || group.raft.leader() == Some(*member)
+        };
+        let members = group.writers();
+        members
+            .filter(|(member, _)| !group.ctx.relayed.contains_key(&member.peer))
+            .filter(|(member, _)| knows_us(member))
+            .map(|(member, peer)| (member, peer.commit))
+            .collect()
+    }
+
+    pub(crate) fn sources_changed(&mut self, now: Instant) {
+        let sources = self.sources();
+        let leader = self.group.raft.leader().map(|leader| leader.peer);
+        if let Some(catch_up) = &mut self.catch_up {
+            let leader = leader.unwrap_or_else(|| catch_up.leader());
+            catch_up.sources_changed(now, &sources, leader);
+        }
+    }
+
+    /// Takes what the catch-up has got.
+    pub(crate) fn go_on_catching_up(&mut self, now: Instant) {
+        // What a disk that hangs has not taken is not to fill the memory.
+        let is_disk_behind = self.group.raft.last().index.0 - self.group.ctx.disk.durable_last().0
+            >= UNCOMMITTED_MAX;
+        while let Some(gained) = self
+            .catch_up
+            .as_mut()
+            .filter(|_| !is_disk_behind)
+            .and_then(CatchUp::poll_gained)
+        {
+            match gained {
+                Gained::Entries(entries) => {
+                    let group = &mut self.group;
+                    group.raft.take_committed(&mut group.ctx, now, entries);
+                }
+                Gained::Snapshot(snapshot) => self.install(now, snapshot),
+            }
+        }
+        let Some(catch_up) = &mut self.catch_up else {
+            return;
+        };
+        while let Some((peer, message)) = catch_up.poll_message() {
+            self.group.send(peer, message);
+        }
+        if catch_up.is_complete() {
+            self.catch_up = None;
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Recovering from a lost majority: the member with the best log forms a generation that continues the present one.
+
+use smalti_base::time::Instant;
+
+use super::GroupMachine;
+use crate::group::state::Decision;
+use crate::{Ancestor, Charter, Index, Owner, Position, StateMachine, StopReason, Term};
+
+impl<S: StateMachine> GroupMachine<S> {
+    /// Does what is due of recovering, at the end of what was handled in this turn.
+    pub(crate) fn go_on_recovering(&mut self, now: Instant) {
+        if let Some(decision) = self.group.recovering.take_decision() {
+            self.recover(now, decision);
+        }
+        if let Some((charter, regained)) = self.group.regaining.take_begun() {
+            self.begin_with(now, &charter, regained);
+        }
+        if self.group.recovering.has_promised() {
+            // What others have is no news any more.
+            self.catch_up = None;
+        }
+        self.go_on_following(now);
+    }
+
+    /// Creates the generation that goes on from what this member has: all of its log, whether or not it was known to be
+    /// committed. What of it was acknowledged is not known.
+    fn recover(&mut self, now: Instant, decision: Decision) {
+        let Some(parent) = self.group.raft.generation() else {
+            return;
+        };
+        let (applied, at) = (self.replica.applied().index, self.group.raft.last());
+        let charter = self.group.charter_of_recovery(parent);
+        for index in applied.next().0..=at.index.0 {
+            let Some(entry) = self.group.raft.log().entry(Index(index)) else {
+                debug_assert!(false, "entry {index} is not applied and not there");
+                return;
+            };
+            if let Some(difference) = self.group.own.difference_from(entry) {
+                self.group.stop(StopReason::Differs(difference));
+                return;
+            }
+            self.replica.apply(entry, &mut |_| {});
+        }
+        let ancestor = Ancestor {
+            generation: parent,
+            at,
+            commands: self.replica.commands(),
+            word: decision.word,
+        };
+        let term = self.group.raft.term();
+        self.continue_alone(now, &charter, &ancestor, term, applied);
+    }
+
+    /// Begins the generation of `charter` and leads it, with the state that `ancestor` came to, in which `term` was the last.
+    /// `known`: how far this member knew the generation before to be committed.
+    pub(crate) fn continue_alone(
+        &mut self,
+        now: Instant,
+        charter: &Charter,
+        ancestor: &Ancestor,
+        term: Term,
+        known: Index,
+    ) {
+        let owner = Owner {
+            member: charter.creator,
+            run: self.group.raft.run(),
+        };
+        self.client.begin_anew(owner);
+        self.complete_calls();
+        self.asking.generation_left();
+        // Above all that was seen of the one before, so that terms and indexes only ever rise.
+        let position = Position {
+            term: term.next(),
+            index: ancestor.at.index.next(),
+        };
+        let generation = charter.generation();
+        let snapshot = self.replica.recover(owner, generation, position, *ancestor);
+        let Some(snapshot) = snapshot else {
+            let why = "the state cannot be read back from a snapshot, with which another generation would begin";
+            self.group.stop(StopReason::Snapshot(why.to_owned()));
+            return;
+        };
+        self.enter(now, &snapshot, charter.creator.incarnation);
+        // It leads in this run alone, and says nothing before all of it is durable: else it could forget it while
+        // others have gone over.
+        self.group.raft.vote_for_itself(&mut self.group.ctx);
+        self.tell_recovered(ancestor.generation, known, ancestor, None);
+        self.group.raft.lead_as_creator(&mut self.group.ctx, now);
+        self.group.note_leader(now);
+        self.group.note_voting();
+        // An operator knows that the others are gone.
+        if ancestor.word.is_some() {
+            self.group.await_confirmation(now);
+        }
+    }
+}

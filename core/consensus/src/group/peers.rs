@@ -1,0 +1,403 @@
+//! Members say to each other who they are, and take note of it.
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
+use super::state::{Contact, Group};
+use crate::raft::Peer;
+use crate::{Envelope, Generation, Hello, LeadershipPreference, Member, Message, Run, TIME_MAX};
+
+/// A hello that has come, with what all that looks at it has to know.
+struct Heard<'a> {
+    sender: Member,
+    run: Run,
+    generation: Option<Generation>,
+    hello: &'a Hello,
+    /// The greatest number of ours that the sender had heard from this member, in its present incarnation.
+    pong: u64,
+    /// It was said to an earlier incarnation of ours.
+    is_for_another: bool,
+    /// Anything may rest on what the sender has promised.
+    promises: bool,
+}
+
+impl Contact {
+    /// Whether the peer is known to have heard what we are under this number of ours.
+    pub(super) const fn has_heard(&self, ping: u64) -> bool {
+        self.ping > 0 && self.pong >= ping
+    }
+}
+
+impl Group {
+    // ---- Connections ----
+
+    pub(super) fn connected(&mut self, now: Instant, peer: PeerId, may_write: bool) {
+        if peer == self.raft.me().peer {
+            return;
+        }
+        self.disconnected(peer);
+        self.ctx.peers.insert(peer, Peer::new(may_write));
+        self.contacts.insert(peer, Contact::new(now));
+    }
+
+    pub(super) fn disconnected(&mut self, peer: PeerId) {
+        self.contacts.remove(&peer);
+        self.ctx.relayed.remove(&peer);
+        let known = self.ctx.peers.remove(&peer);
+        let last = self.raft.last().index;
+        if let Some(incarnation) = known.and_then(|known| known.incarnation)
+            && let Some(leading) = self.raft.leading_mut()
+        {
+            leading.lost(Member { peer, incarnation }, last);
+        }
+    }
+
+    /// Whether a message is of the sender's present run and for this member.
+    pub(super) fn is_current(&mut self, now: Instant, id: PeerId, envelope: &Envelope) -> bool {
+        let sender = Member {
+            peer: id,
+            incarnation: envelope.from,
+        };
+        // That incarnation is over: what it has said is late.
+        if self.recovering.is_gone(&sender) {
+            return false;
+        }
+        let (Some(peer), Some(contact)) = (self.ctx.peers.get(&id), self.contacts.get_mut(&id))
+        else {
+            return false;
+        };
+        // Votes and acknowledgements are promises of one incarnation. Another has forgotten what this one knew,
+        // and knows nothing of what this one promised.
+        let is_known = peer.incarnation == Some(envelope.from) && peer.run == envelope.run;
+        let is_for_us = envelope.to == Some(self.raft.me().incarnation);
+        if !(is_known && is_for_us) && contact.hello_at == Instant::FAR_FUTURE {
+            // One of us takes the other for somebody that it no longer is.
+            contact.hello_at = now;
+        }
+        (is_known && is_for_us) || mutant!(self.config, IncarnationIgnored)
+    }
+
+    // ---- What is said ----
+
+    /// The member has become something else: all are told.
+    pub(super) fn introduce_anew(&mut self, now: Instant) {
+        self.ping += 1;
+        for contact in self.contacts.values_mut() {
+            contact.hello_at = now;
+        }
+    }
+
+    /// Tells all voters who we are, though they know it. A leader that sleeps wakes by it.
+    pub(super) fn greet_voters(&mut self, now: Instant) {
+        for voter in &self.raft.configuration().voters {
+            if let Some(contact) = self.contacts.get_mut(&voter.peer) {
+                contact.hello_at = now;
+            }
+        }
+    }
+
+    /// Tells those who we are that have not heard it.
+    pub(super) fn introduce(&mut self, now: Instant) {
+        let ping = self.ping;
+        let retry = self.config.heartbeat_interval;
+        let contacts = self.contacts.iter_mut();
+        let due = contacts.filter(|(_, contact)| contact.hello_at <= now);
+        let due = due.map(|(id, contact)| {
+            contact.hello_at = if contact.has_heard(ping) {
+                Instant::FAR_FUTURE
+            } else {
+                now + retry
+            };
+            *id
+        });
+        let due: Vec<PeerId> = due.collect();
+        #[cfg(smalti_mutants)]
+        let due = crate::group::peers::in_any_order(&self.config, due);
+        for peer in due {
+            self.say_hello(peer);
+        }
+    }
+
+    fn say_hello(&mut self, id: PeerId) {
+        let (Some(peer), Some(contact)) = (self.ctx.peers.get(&id), self.contacts.get(&id)) else {
+            return;
+        };
+        let envelope = self.hello_to(peer, contact);
+        // The generation is a promise: this incarnation takes part in forming no other.
+        let outputs = &mut self.ctx.outputs;
+        self.ctx.disk.send_durably(id, envelope, outputs);
+    }
+
+    /// Who this member is, as a peer is told of which so much is known.
+    pub(super) fn hello_to(&self, peer: &Peer, contact: &Contact) -> Envelope {
+        let raft = &self.raft;
+        let hello = Hello {
+            terms: self.terms(),
+            patience: self.config.patience(),
+            preference: if self.leaving.is_some() {
+                LeadershipPreference::Observer
+            } else {
+                raft.preference()
+            },
+            ping: self.ping,
+            pong: contact.ping,
+            awaits_answer: !contact.has_heard(self.ping),
+            runs: raft.runs(),
+            recovered: raft.recovered(),
+            leader: raft.leader().map(|leader| leader.peer),
+            commit: raft.commit(),
+            left: self.left,
+            sealed: peer.generation.and_then(|of| raft.seal_of(&of)),
+            succeeds: (peer.generation).filter(|of| self.standing.descends_from(of)),
+        };
+        Envelope {
+            from: raft.me().incarnation,
+            run: raft.run(),
+            to: peer.incarnation,
+            generation: raft.generation(),
+            relay: None,
+            message: Message::Hello(Box::new(hello)),
+        }
+    }
+
+    // ---- What is heard ----
+
+    /// A member of the generation has said whether it has a leader. Where it has lost one that sleeps, a member without a vote can do nothing else about it.
+    pub(super) fn hear_whether_led(
+        &mut self,
+        now: Instant,
+        from: Member,
+        generation: Option<Generation>,
+        hello: &Hello,
+    ) {
+        let peer = self.ctx.peers.get(&from.peer);
+        // Nobody who may only read says anything of leaders.
+        let is_told = peer.is_some_and(|peer| peer.may_write) && hello.leader.is_none();
+        if is_told && generation == self.raft.generation() && self.raft.follows_a_sleeper() {
+            self.doubt_sleeper(now);
+        }
+    }
+
+    /// Takes note of who the peer says it is. `false` where that is old news.
+    pub(super) fn on_hello(
+        &mut self,
+        now: Instant,
+        id: PeerId,
+        envelope: &Envelope,
+        hello: &Hello,
+    ) -> bool {
+        self.forget_former_voters();
+        let heard = self.heard(id, envelope, hello);
+        let is_old = self.recovering.is_gone(&heard.sender)
+            || !self.ctx.peers.contains_key(&id)
+            || self.is_late(now, &heard);
+        if is_old {
+            return false;
+        }
+        let Some(is_rolled_back) = self.is_rolled_back_since(now, &heard) else {
+            return false;
+        };
+        let is_new_run = self.note_hello(now, &heard);
+        let is_certain = self.note_member(now, &heard, is_new_run);
+        if is_rolled_back || is_certain {
+            // Beyond the term of the leader that has found it out: what the store has forgotten it has forgotten for all.
+            self.raft.note_rolled_back(heard.sender);
+        }
+        true
+    }
+
+    fn heard<'a>(&self, peer: PeerId, envelope: &Envelope, hello: &'a Hello) -> Heard<'a> {
+        let sender = Member {
+            peer,
+            incarnation: envelope.from,
+        };
+        let ours = self.raft.me().incarnation;
+        Heard {
+            sender,
+            run: envelope.run,
+            generation: envelope.generation,
+            hello,
+            pong: if envelope.to == Some(ours) {
+                hello.pong
+            } else {
+                0
+            },
+            is_for_another: envelope.to.is_some_and(|to| to != ours),
+            promises: self.may_have_promised(&sender),
+        }
+    }
+
+    /// Forgets the runs of those that vote no longer and are not there: nothing rests on what they have promised.
+    fn forget_former_voters(&mut self) {
+        self.raft.forget_former_voters();
+        let log = self.raft.log();
+        if log.configured_at() <= self.raft.commit() {
+            let voters = &log.configuration().voters;
+            let ctx = &self.ctx;
+            self.runs
+                .retain(|member, _| voters.contains(member) || ctx.is_connected(member));
+        }
+    }
+
+    /// Whether a hello is from before what the peer has said since; or, where it cannot be, of a store that was rolled back.
+    fn is_late(&mut self, now: Instant, heard: &Heard<'_>) -> bool {
+        let sender = heard.sender;
+        let (Some(peer), Some(contact)) = (
+            self.ctx.peers.get(&sender.peer),
+            self.contacts.get_mut(&sender.peer),
+        ) else {
+            return true;
+        };
+        let is_same = peer.incarnation == Some(sender.incarnation);
+        if is_same && heard.run.is_rolled_back_from(peer.run) {
+            // From before the restart, unless it answers what was asked after it: then the store was rolled back.
+            if heard.pong < contact.booted_at_ping {
+                if heard.promises && self.ping < contact.booted_at_ping {
+                    self.introduce_anew(now);
+                }
+            } else if let Some(leading) = self.raft.leading_mut() {
+                leading.suspect(sender);
+                self.raft.note_rolled_back(sender);
+            }
+            return true;
+        }
+        if heard.is_for_another {
+            // It takes us for somebody that we no longer are.
+            contact.hello_at = now;
+        }
+        let is_late = is_same && heard.run == peer.run && heard.hello.ping < contact.ping;
+        if is_late {
+            contact.pong = contact.pong.max(heard.pong);
+        }
+        is_late
+    }
+
+    /// Whether the store of the sender was rolled back while it was not connected; `None` where that is to be found out first.
+    fn is_rolled_back_since(&mut self, now: Instant, heard: &Heard<'_>) -> Option<bool> {
+        let sender = heard.sender;
+        let peer = self.ctx.peers.get(&sender.peer)?;
+        let contact = self.contacts.get_mut(&sender.peer)?;
+        if peer.incarnation != Some(sender.incarnation) || peer.run != heard.run {
+            contact.pong = 0;
+        }
+        // By its number a run may follow another that its store never had: it was rolled back, and opened again and again since.
+        let lacks = |before: &Run| {
+            if mutant!(self.config, RunsByNumberAlone) {
+                heard.run.is_rolled_back_from(*before)
+            } else {
+                heard.hello.runs.lack(heard.run.boot, *before)
+            }
+        };
+        if !self.runs.get(&sender).is_some_and(lacks) {
+            return Some(false);
+        }
+        // It may be from before its last start, and late. Only what answers a question asked from now on was
+        // surely said by its store as it is.
+        match contact.doubted_at_ping {
+            None => {
+                contact.doubted_at_ping = Some(self.ping + 1);
+                self.introduce_anew(now);
+                None
+            }
+            Some(asked) => (heard.pong >= asked).then_some(true),
+        }
+    }
+
+    /// Takes note of what the sender says of itself, and sees to it that it hears of us. Whether it was started since the
+    /// last hello.
+    fn note_hello(&mut self, now: Instant, heard: &Heard<'_>) -> bool {
+        let (sender, hello) = (heard.sender, heard.hello);
+        let our_ping = self.ping;
+        let has_ended = heard
+            .generation
+            .is_some_and(|of| self.raft.seal_of(&of).is_some() || self.standing.descends_from(&of));
+        let (Some(peer), Some(contact)) = (
+            self.ctx.peers.get_mut(&sender.peer),
+            self.contacts.get_mut(&sender.peer),
+        ) else {
+            return false;
+        };
+        self.runs.insert(sender, heard.run);
+        let before = peer.incarnation;
+        let is_same = before == Some(sender.incarnation);
+        let is_new_run = !is_same || heard.run != peer.run;
+        let is_elsewhere = peer.generation != heard.generation;
+        peer.incarnation = Some(sender.incarnation);
+        peer.run = heard.run;
+        peer.commit = if is_same && !is_elsewhere {
+            peer.commit.max(hello.commit)
+        } else {
+            hello.commit
+        };
+        peer.generation = heard.generation;
+        peer.preference = hello.preference;
+        peer.patience = hello.patience.min(TIME_MAX);
+        peer.knows = hello.terms.knows;
+
+        let is_new = is_new_run || hello.ping > contact.ping;
+        contact.left = hello.left;
+        contact.succeeds = hello.succeeds;
+        contact.ping = hello.ping;
+        contact.pong = contact.pong.max(heard.pong);
+        // It says the same once more: then our answer was lost. Without this nobody would ever answer a member that has
+        // become another one, but has heard all that we have to say before.
+        let repeats = !is_new && hello.awaits_answer && hello.pong == contact.answered;
+        contact.answered = hello.pong;
+        // Or it may have heard us over an earlier connection, and forgotten.
+        let has_forgotten = heard.pong < our_ping;
+        let is_silent = contact.hello_at == Instant::FAR_FUTURE;
+        if is_new || (is_silent && (repeats || has_forgotten)) {
+            contact.hello_at = now;
+        }
+        if is_new_run {
+            // Only what answers a question asked from now on was surely said by the store opened last: what it has said
+            // in an earlier run, over an earlier connection, may still be on its way.
+            contact.booted_at_ping = our_ping + 1;
+        }
+        // One whose generation has ended is to hear so, and may have heard our number without that.
+        if heard.promises && ((is_new_run && is_same) || (has_ended && is_elsewhere)) {
+            self.introduce_anew(now);
+        }
+        let last = self.raft.last().index;
+        if let Some(incarnation) = before.filter(|_| !is_same)
+            && let Some(leading) = self.raft.leading_mut()
+        {
+            let before = Member {
+                incarnation,
+                ..sender
+            };
+            if heard.promises {
+                leading.lost(before, last);
+            } else {
+                leading.progress.remove(&before);
+            }
+        }
+        is_new_run
+    }
+
+    /// A leader takes note of a member of its generation. Whether it is certain that the store of that was rolled back.
+    fn note_member(&mut self, now: Instant, heard: &Heard<'_>, is_new_run: bool) -> bool {
+        let is_ours = heard.generation == self.raft.generation()
+            || (heard.generation.is_some() && mutant!(self.config, GenerationIgnored));
+        let (last, commit) = (self.raft.last().index, self.raft.commit());
+        let Some(leading) = self.raft.leading_mut().filter(|_| is_ours) else {
+            return false;
+        };
+        let runs = (heard.run, &heard.hello.runs);
+        let known = (heard.hello.recovered, commit);
+        let is_certain = leading.joined(now, heard.sender, last, is_new_run, runs, known);
+        is_certain && !mutant!(self.config, SuspicionEndsWithTerm)
+    }
+}
+
+/// `peers` in the order of a default-hashed set, where that rule is broken.
+#[cfg(smalti_mutants)]
+#[allow(clippy::disallowed_types)]
+pub(super) fn in_any_order(config: &crate::Config, peers: Vec<PeerId>) -> Vec<PeerId> {
+    if !smalti_base::mutant!(config, DefaultHashedOrder) {
+        return peers;
+    }
+    let set: std::collections::HashSet<_> = peers.into_iter().collect();
+    set.into_iter().collect()
+}

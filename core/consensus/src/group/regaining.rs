@@ -1,0 +1,318 @@
+//! Regaining: how a writer that finds no other gets back what members have kept that may only read.
+//!
+//! Such members are never believed, but what they have can be checked by a certificate, which only writers can
+//! make. A writer that looks for the group asks all of them, takes the latest state that is proved, and creates the group
+//! with that: the new generation continues the one that the state is of. The decider sees to it that there is only one.
+//! A reader can withhold its latest certificate. It cannot make up a state.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
+use super::state::{Group, Stage};
+use crate::{
+    Charter, Entry, Generation, Index, Kept, Message, Offer, Position, Snapshot, Stretch,
+    chunk_digest,
+};
+
+/// So many times members are asked, at most: each of them can have a writer wait, and come again.
+const ASKED_MAX: u32 = 128;
+
+/// What a writer has heard of members that may only read, while it looks for the group.
+#[derive(Debug, Default)]
+pub(crate) struct Regaining {
+    readers: BTreeMap<PeerId, Answer>,
+    asked: u32,
+    fetching: Option<Box<Fetching>>,
+    regained: Option<Regained>,
+    /// How the group begins that is created now with what was regained.
+    charter: Option<Charter>,
+}
+
+/// What a member has answered.
+#[derive(Debug)]
+enum Answer {
+    /// Nothing yet. It is not waited for any longer than this.
+    None { until: Instant },
+    /// It has nothing, or has given what was not certified.
+    Nothing,
+    /// It has something. The stretch is the one that it offers.
+    Offer(Box<Offer>, Stretch),
+}
+
+/// A state on its way.
+#[derive(Debug)]
+struct Fetching {
+    from: PeerId,
+    offer: Offer,
+    /// What it must come to.
+    expected: Stretch,
+    chunks: Vec<Bytes>,
+    entries: Vec<Entry>,
+    /// What the entries have come to.
+    stretch: Stretch,
+    /// The next part is not waited for any longer than this.
+    until: Instant,
+}
+
+/// A state that was proved: a snapshot, and the entries that follow it.
+#[derive(Debug)]
+pub(crate) struct Regained {
+    pub(super) generation: Generation,
+    pub(super) at: Position,
+    pub(super) snapshot: Option<Snapshot>,
+    pub(super) entries: Vec<Entry>,
+}
+
+impl Offer {
+    /// By what offers are compared. A generation that continues another has higher terms.
+    const fn age(&self) -> (Position, Generation) {
+        (self.certificate.at, self.certificate.generation)
+    }
+}
+
+impl Fetching {
+    /// What is to be asked for next; `None` where all is there.
+    fn next(&self) -> Option<Kept> {
+        if let Some(manifest) = &self.offer.manifest
+            && self.chunks.len() < manifest.chunks.len()
+        {
+            return Some(Kept::FetchChunks {
+                position: manifest.position,
+                first: self.chunks.len() as u32,
+            });
+        }
+        let first = Index(self.stretch.start().0 + self.entries.len() as u64 + 1);
+        let last = self.offer.certificate.at.index;
+        (first <= last).then_some(Kept::FetchEntries { first, last })
+    }
+
+    /// Takes chunks, which must be the next ones. `false` where one of them is not.
+    fn take_chunks(&mut self, first: u32, chunks: Vec<Bytes>) -> bool {
+        let manifest = self.offer.manifest.as_ref();
+        let expected = manifest.map_or(&[][..], |manifest| &manifest.chunks);
+        let expected = expected.get(self.chunks.len()..).unwrap_or_default();
+        let are_next = first as usize == self.chunks.len()
+            && !chunks.is_empty()
+            && chunks.len() <= expected.len()
+            && (chunks.iter().zip(expected)).all(|(chunk, digest)| chunk_digest(chunk) == *digest);
+        if are_next {
+            self.chunks.extend(chunks);
+        }
+        are_next
+    }
+
+    /// Takes entries, which must be the next ones. `false` where they cannot be. Whether they are shows at the end.
+    fn take_entries(&mut self, entries: Vec<Entry>) -> bool {
+        let mut next = self.stretch.start().0 + self.entries.len() as u64;
+        let is_empty = entries.is_empty();
+        for entry in entries {
+            next += 1;
+            self.stretch.push(&entry);
+            if entry.index != Index(next)
+                || entry.index > self.offer.certificate.at.index
+                || self.stretch.bytes > self.expected.bytes
+            {
+                return false;
+            }
+            self.entries.push(entry);
+        }
+        !is_empty
+    }
+
+    fn into_regained(self) -> Regained {
+        let chunks = self.chunks;
+        let snapshot = |manifest| Snapshot { manifest, chunks };
+        Regained {
+            generation: self.offer.certificate.generation,
+            at: self.offer.certificate.at,
+            snapshot: self.offer.manifest.map(snapshot),
+            entries: self.entries,
+        }
+    }
+}
+
+impl Regaining {
+    /// Whether the group is not to be created yet, or is created already.
+    pub(super) fn is_busy(&self) -> bool {
+        let waits = |answer: &Answer| matches!(answer, Answer::None { .. });
+        self.charter.is_some() || self.fetching.is_some() || self.readers.values().any(waits)
+    }
+
+    /// The generation that was regained.
+    pub(super) fn generation(&self) -> Option<Generation> {
+        self.regained.as_ref().map(|regained| regained.generation)
+    }
+
+    /// The group is created with what was regained.
+    pub(super) fn begin(&mut self, charter: Charter) {
+        self.charter = Some(charter);
+    }
+
+    /// What the group begins with that is created now, once.
+    pub(super) fn take_begun(&mut self) -> Option<(Charter, Regained)> {
+        let charter = self.charter.take()?;
+        Some((charter, self.regained.take()?))
+    }
+
+    /// When a member is no longer waited for.
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        let waits = self.readers.values().filter_map(|answer| match answer {
+            Answer::None { until } => Some(*until),
+            _ => None,
+        });
+        let fetching = self.fetching.as_ref().map(|fetching| fetching.until);
+        waits.chain(fetching).min()
+    }
+
+    fn expire(&mut self, now: Instant) {
+        for answer in self.readers.values_mut() {
+            if matches!(answer, Answer::None { until } if *until <= now) {
+                *answer = Answer::Nothing;
+            }
+        }
+        if self.fetching.as_ref().is_some_and(|it| it.until <= now) {
+            self.refuse();
+        }
+    }
+
+    /// What is fetched is not what was certified, or does not come.
+    fn refuse(&mut self) {
+        if let Some(fetching) = self.fetching.take() {
+            self.readers.insert(fetching.from, Answer::Nothing);
+        }
+    }
+
+    /// Begins to fetch the latest state that is offered. `false` where none is later than what there is.
+    fn begin_to_fetch(&mut self, until: Instant) -> bool {
+        let have = self.regained.as_ref().map(|it| (it.at, it.generation));
+        let offers = self
+            .readers
+            .iter()
+            .filter_map(|(peer, answer)| match answer {
+                Answer::Offer(offer, stretch) if Some(offer.age()) > have => {
+                    Some((*peer, offer, *stretch))
+                }
+                _ => None,
+            });
+        let latest = offers.max_by_key(|(_, offer, _)| offer.age());
+        self.fetching = latest.map(|(from, offer, expected)| {
+            Box::new(Fetching {
+                from,
+                offer: Offer::clone(offer),
+                expected,
+                chunks: Vec::new(),
+                entries: Vec::new(),
+                stretch: Stretch::new(expected.after),
+                until,
+            })
+        });
+        self.fetching.is_some()
+    }
+}
+
+impl Group {
+    /// Asks members that may only read what they have, while this one looks for the group and may write.
+    pub(super) fn go_on_regaining(&mut self, now: Instant) {
+        let Stage::Forming(forming) = &self.stage else {
+            self.regaining = Regaining::default();
+            return;
+        };
+        // What was proposed to the decider goes on from what is there already.
+        if self.write_key.is_none()
+            || forming.proposal.is_some()
+            || self.regaining.charter.is_some()
+        {
+            return;
+        }
+        let ctx = &self.ctx;
+        (self.regaining.readers).retain(|peer, _| ctx.peers.contains_key(peer));
+        let fetching = self.regaining.fetching.as_ref();
+        if fetching.is_some_and(|it| !ctx.peers.contains_key(&it.from)) {
+            self.regaining.fetching = None;
+        }
+        self.regaining.expire(now);
+        self.ask_readers(now);
+        while !self.regaining.is_busy() && self.regaining.begin_to_fetch(now) {
+            self.fetch_next(now);
+        }
+    }
+
+    fn ask_readers(&mut self, now: Instant) {
+        let readers = self.ctx.peers.iter().filter(|(id, peer)| {
+            // One that has not heard yet who asks drops the question.
+            let contact = self.contacts.get(id);
+            let has_heard = contact.is_some_and(|contact| contact.has_heard(self.ping));
+            let has_group = peer.generation.is_some() && has_heard;
+            has_group && !peer.may_write && !self.regaining.readers.contains_key(id)
+        });
+        let left = ASKED_MAX - self.regaining.asked;
+        let readers: Vec<PeerId> = readers.map(|(id, _)| *id).take(left as usize).collect();
+        let until = now + self.config.query_timeout;
+        for peer in readers {
+            self.regaining.asked += 1;
+            (self.regaining.readers).insert(peer, Answer::None { until });
+            self.send(peer, Message::Kept(Box::new(Kept::Ask)));
+        }
+    }
+
+    /// Asks for the next part of what is fetched, or takes note that all is there.
+    fn fetch_next(&mut self, now: Instant) {
+        let patience = self.config.fetch_timeout;
+        let Some(fetching) = &mut self.regaining.fetching else {
+            return;
+        };
+        if let Some(next) = fetching.next() {
+            fetching.until = now + patience;
+            let from = fetching.from;
+            self.send(from, Message::Kept(Box::new(next)));
+            return;
+        }
+        // A member that may only read could have made it up otherwise, and all would take it for the state of the group.
+        let is_proved =
+            fetching.stretch == fetching.expected || mutant!(self.config, ReaderBelieved);
+        if is_proved {
+            let fetched = self.regaining.fetching.take();
+            self.regaining.regained = fetched.map(|fetched| fetched.into_regained());
+        } else {
+            self.regaining.refuse();
+        }
+    }
+
+    /// A member that may only read has answered.
+    pub(super) fn on_offer(&mut self, from: PeerId, offer: Option<Box<Offer>>) {
+        let Some(key) = &self.write_key else {
+            return;
+        };
+        if let Some(answer) = self.regaining.readers.get_mut(&from)
+            && matches!(answer, Answer::None { .. })
+        {
+            let checked = offer.and_then(|offer| {
+                let stretch = offer.check(key, &self.id)?;
+                Some(Answer::Offer(offer, stretch))
+            });
+            *answer = checked.unwrap_or(Answer::Nothing);
+        }
+    }
+
+    /// A part of what is fetched has come.
+    pub(super) fn on_kept_part(&mut self, now: Instant, from: PeerId, part: Kept) {
+        let fetching = self.regaining.fetching.as_mut();
+        let Some(fetching) = fetching.filter(|fetching| fetching.from == from) else {
+            return;
+        };
+        let is_right = match part {
+            Kept::Chunks { first, chunks } => fetching.take_chunks(first, chunks),
+            Kept::Entries { entries, .. } => fetching.take_entries(entries),
+            _ => return,
+        };
+        if is_right {
+            self.fetch_next(now);
+        } else {
+            self.regaining.refuse();
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Whether this node may be stopped now, for whoever restarts the nodes of a group one after the other.
+//!
+//! The leader says so to one member at a time, while all others keep up. The next one waits until as many are there again, or
+//! until the time that the leader has given has passed.
+
+use smalti_base::time::{Duration, Instant};
+
+use super::state::Group;
+use crate::raft::Context;
+use crate::{LeadershipPreference, Member, Message, Run, StorageClass};
+
+/// How long a member has to stop and come back before another one may.
+const GRANTED_FOR: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(crate) struct Stopping {
+    /// When the leader is asked next, for a member that waits to be stopped.
+    ask_at: Option<Instant>,
+    /// It may be stopped until then.
+    until: Option<Instant>,
+    /// What this member has granted as the leader.
+    grant: Option<Grant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Grant {
+    member: Member,
+    /// The run that it was in. A durable member comes back as the same one, in another run.
+    run: Run,
+    until: Instant,
+    /// How many kept up by then.
+    count: usize,
+    /// It has stopped since.
+    has_gone: bool,
+}
+
+/// The run that a connected member is in.
+fn run_of(ctx: &Context, member: &Member) -> Option<Run> {
+    let peer = ctx.peers.get(&member.peer)?;
+    (peer.incarnation == Some(member.incarnation)).then_some(peer.run)
+}
+
+impl Group {
+    /// The node waits until it may be stopped.
+    pub(super) const fn ask_to_stop(&mut self, now: Instant) {
+        self.stopping.ask_at = Some(now);
+    }
+
+    /// Whether it may be stopped now.
+    pub(super) fn may_stop(&self, now: Instant) -> bool {
+        self.stopping.until.is_some_and(|until| now < until)
+    }
+
+    /// When something about that is due.
+    pub(super) fn stopping_due_at(&self) -> Option<Instant> {
+        let Stopping { ask_at, until, .. } = &self.stopping;
+        [*ask_at, *until].into_iter().flatten().min()
+    }
+
+    pub(super) fn go_on_stopping(&mut self, now: Instant) {
+        if self.stopping.until.is_some_and(|until| until <= now) {
+            self.stopping.until = None;
+        }
+        if self.stopping.ask_at.is_none_or(|at| at > now) {
+            return;
+        }
+        self.stopping.ask_at = Some(now + self.config.heartbeat_interval);
+        let me = self.raft.me();
+        match self.raft.leader() {
+            Some(leader) if leader == me && self.grant_stop(now, me) => self.on_may_stop(now),
+            Some(leader) if leader != me => {
+                self.await_answer(now);
+                self.send_to(leader, Message::AskToStop);
+            }
+            _ => {}
+        }
+    }
+
+    /// The leader has granted it.
+    pub(super) fn on_may_stop(&mut self, now: Instant) {
+        if self.stopping.ask_at.take().is_some() {
+            // Somewhat less than the leader has given, for the way of the message.
+            self.stopping.until = Some(now + GRANTED_FOR / 2);
+        }
+    }
+
+    /// A member asks whether it may be stopped.
+    pub(super) fn on_ask_to_stop(&mut self, now: Instant, from: Member) {
+        if self.grant_stop(now, from) {
+            self.send_to(from, Message::MayStop);
+        }
+    }
+
+    /// Whether `member` may be stopped: then no other one may for a while.
+    fn grant_stop(&mut self, now: Instant, member: Member) -> bool {
+        let Some(count) = self.all_keep_up(now) else {
+            return false;
+        };
+        if let Some(grant) = &mut self.stopping.grant
+            && grant.member != member
+            && now < grant.until
+        {
+            grant.has_gone |= run_of(&self.ctx, &grant.member) != Some(grant.run)
+                && grant.member != self.raft.me();
+            if !grant.has_gone || count < grant.count {
+                return false;
+            }
+        }
+        let can_go_on = match self.config.storage {
+            // It comes back with its vote.
+            StorageClass::Durable => true,
+            // Another one has to have what it has.
+            StorageClass::Volatile => count > 1,
+        };
+        if can_go_on {
+            self.stopping.grant = Some(Grant {
+                member,
+                run: run_of(&self.ctx, &member).unwrap_or_default(),
+                until: now + GRANTED_FOR,
+                count,
+                has_gone: false,
+            });
+        }
+        can_go_on
+    }
+
+    /// How many members may vote, this one among them, if all of them keep up and nothing is under way.
+    fn all_keep_up(&self, now: Instant) -> Option<usize> {
+        let leading = self.raft.leading()?;
+        let timeout = self.config.election_timeout;
+        // After a sleep it is not known yet whether the groups of the others live, and not only their nodes.
+        let has_answered = |round| !leading.is_asleep && round >= leading.awake_in;
+        let is_settled = self.raft.has_committed_in_term()
+            && self.raft.log().configured_at() <= self.raft.commit()
+            && now.since(leading.since) >= timeout
+            && self.standing.is_open();
+        let keeps_up = |member: &Member| {
+            *member == self.raft.me()
+                || leading.progress.get(member).is_some_and(|progress| {
+                    progress.kept_up_since.is_some()
+                        && has_answered(progress.round)
+                        && !progress.is_suspect
+                        && now.since(progress.heard_at) < timeout
+                })
+        };
+        let voters = &self.raft.configuration().voters;
+        let learners = self.members().filter(|(member, peer)| {
+            let may_vote = peer.may_write && peer.preference != LeadershipPreference::Observer;
+            may_vote && !voters.contains(member)
+        });
+        let all: Vec<Member> = learners
+            .map(|(member, _)| member)
+            .chain(voters.iter().copied())
+            .collect();
+        (is_settled && all.iter().all(keeps_up)).then_some(all.len())
+    }
+}

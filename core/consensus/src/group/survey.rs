@@ -1,0 +1,585 @@
+//! The survey of a generation that has no leader: what is left of it, and what follows.
+//!
+//! Pure: [`Survey::judge`] looks at what the members and the later incarnations of lost ones have answered, and decides
+//! nothing by itself. [`recovering`](super::recovering) asks, and does what the finding calls for.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+
+use crate::{Config, Generation, Member, Part, Position, Remains};
+
+/// What a peer has answered, and who it was.
+#[derive(Clone, Debug)]
+pub(crate) struct Answer {
+    pub(crate) member: Member,
+    /// The generation that it belongs to.
+    pub(crate) generation: Option<Generation>,
+    pub(crate) remains: Remains,
+}
+
+impl Answer {
+    /// Whether it is of a [former member](super::former), which has left for good and says so.
+    fn is_of_former_member(&self) -> bool {
+        let mut departed = self.remains.departed.iter();
+        departed.any(|it| it.peer == self.member.peer)
+    }
+}
+
+/// All that one round of questions has brought.
+pub(crate) struct Survey<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) of: Generation,
+    pub(crate) me: Member,
+    /// Our own part.
+    pub(crate) ours: &'a Remains,
+    /// The entry that was asked about.
+    pub(crate) floor: Position,
+    /// The incarnations that were named before the round began. An answer tells nothing of one named later: the incarnation
+    /// that has answered may be older than that.
+    pub(crate) known: &'a BTreeSet<Member>,
+    pub(crate) answers: &'a BTreeMap<PeerId, Answer>,
+    /// Members that were asked and have not answered.
+    pub(crate) silent: &'a BTreeSet<Member>,
+}
+
+/// What a round has found out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Finding {
+    /// It has a leader, or can elect one.
+    GoesOn,
+    /// A member knows of a later entry that was committed, or nobody has the one that was asked about: all are to be
+    /// asked for this one.
+    OtherFloor(Position),
+    /// It cannot go on with those that have answered.
+    Stands(Left),
+}
+
+/// The members that are left of a generation that cannot elect a leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Left {
+    /// Those that take part.
+    pub(crate) participants: BTreeSet<Member>,
+    /// Incarnations that are over for certain.
+    pub(crate) gone: BTreeSet<Member>,
+    /// Those that neither take part nor are gone for certain.
+    pub(crate) missing: BTreeSet<Member>,
+    /// Somebody has a log, and so knows who might go on.
+    pub(crate) can_judge: bool,
+    /// The recovery candidate: it has the log that the others would go on from.
+    pub(crate) candidate: Member,
+}
+
+impl Left {
+    /// Whether it is certain that nobody can ever go on.
+    pub(crate) fn is_proved(&self) -> bool {
+        self.can_judge && self.missing.is_empty()
+    }
+}
+
+impl Survey<'_> {
+    /// What all that follows from.
+    pub(crate) fn judge(&self) -> Finding {
+        let parts = self.parts();
+        let rolled_back = self.rolled_back();
+        let goes_on = |answer: &Answer| answer.remains.goes_on;
+        if self.ours.goes_on
+            || self.answers.values().any(goes_on)
+            || who_stand(&parts)
+                .iter()
+                .any(|candidate| could_win(candidate, &parts, &rolled_back))
+        {
+            return Finding::GoesOn;
+        }
+        let commits = parts.values().map(|part| part.commit);
+        let highest = commits.max_by_key(|commit| commit.index);
+        // The member that knew of the entry that was asked about may have begun another incarnation since. Where nobody has it any more nobody
+        // would be fit, and an empty log as good as any.
+        let is_lost = !parts.values().any(|part| part.has_floor);
+        if let Some(highest) = highest.filter(|it| it.index > self.floor.index || is_lost) {
+            return Finding::OtherFloor(highest);
+        }
+        let participants: BTreeSet<Member> = parts.keys().copied().collect();
+        let mut called: BTreeSet<Member> = self.silent.clone();
+        let all = self.answers.values().map(|answer| &answer.remains);
+        for remains in all.chain([self.ours]) {
+            called.extend(&remains.knows);
+            called.extend(remains.part.iter().flat_map(|part| &part.named));
+        }
+        let absent: BTreeSet<Member> = called.difference(&participants).copied().collect();
+        // A member that has left names those that it knew. One that has begun anew has forgotten them, and may have known of others that
+        // came later: then nothing is proved by those who had left before.
+        let heeds_former = !absent.iter().any(|it| self.has_forgotten(it))
+            || mutant!(self.config, FormerBesideForgetful);
+        let (gone, missing) = absent
+            .into_iter()
+            .partition(|incarnation| self.is_over(incarnation, heeds_former));
+        Finding::Stands(Left {
+            can_judge: parts.values().any(|part| !part.voters.is_empty()),
+            candidate: self.candidate(&parts),
+            participants,
+            gone,
+            missing,
+        })
+    }
+
+    fn parts(&self) -> BTreeMap<Member, &Part> {
+        let others = self.answers.values();
+        let others =
+            others.filter_map(|answer| Some((answer.member, answer.remains.part.as_ref()?)));
+        let ours = self.ours.part.as_ref().map(|part| (self.me, part));
+        others.chain(ours).collect()
+    }
+
+    /// Those that are known to have been rolled back.
+    fn rolled_back(&self) -> BTreeSet<Member> {
+        let others = self.answers.values().map(|answer| &answer.remains);
+        let all = others.chain([self.ours]);
+        all.flat_map(|it| it.rolled_back.iter().copied()).collect()
+    }
+
+    /// Whether the peer of an incarnation that is over knows nothing of the group any more. Where it has gone over to a generation
+    /// that was recovered from this one, nobody creates another: all that can be proved is that ours may go there as well.
+    fn has_forgotten(&self, incarnation: &Member) -> bool {
+        let remains = if incarnation.peer == self.me.peer {
+            self.ours
+        } else {
+            let answer = self.answers.get(&incarnation.peer);
+            let another = answer.filter(|it| it.member != *incarnation);
+            let Some(answer) = another.filter(|it| !it.is_of_former_member()) else {
+                return false;
+            };
+            &answer.remains
+        };
+        let mut part = remains.part.iter();
+        !remains.has_gone_over && !part.any(|part| part.last > Position::ZERO)
+    }
+
+    /// Whether an incarnation is over, or never belonged to the generation.
+    fn is_over(&self, incarnation: &Member, heeds_former: bool) -> bool {
+        // The member that asks lives now: another incarnation of the same peer that is named was before it.
+        if incarnation.peer == self.me.peer {
+            return *incarnation != self.me;
+        }
+        let is_heeded = |answer: &&Answer| heeds_former || !answer.is_of_former_member();
+        let others = self.answers.values().filter(is_heeded);
+        let mut all = others.map(|answer| &answer.remains).chain([self.ours]);
+        if all.any(|remains| remains.departed.contains(incarnation)) {
+            return true;
+        }
+        let answer = self.answers.get(&incarnation.peer);
+        let Some(answer) = answer.filter(is_heeded) else {
+            return false;
+        };
+        let is_another = answer.member != *incarnation;
+        // An incarnation belongs to one generation, and leaves it only to become another.
+        let is_elsewhere = answer.generation.is_some_and(|of| of != self.of);
+        self.known.contains(incarnation) && (is_another || is_elsewhere)
+    }
+
+    /// The member to go on from. It has the greatest log, as elections compare them, of those that have all that anybody is
+    /// known to have committed. The greatest log of all may lack that: its last entries may be of a leader that never
+    /// committed anything.
+    fn candidate(&self, parts: &BTreeMap<Member, &Part>) -> Member {
+        let fit = parts.iter().filter(|(_, part)| part.has_floor);
+        let best = fit.max_by_key(|(member, part)| {
+            (part.last, !part.is_observer, std::cmp::Reverse(**member))
+        });
+        best.map_or(self.me, |(member, _)| *member)
+    }
+}
+
+/// Those that stand for election. A learner may be the only one that has a change of voters by which others would be a
+/// majority, and they have not: nobody is ever elected, and to wait for it would be to wait for ever. It stands only where one
+/// that stands needs its vote, and has a log that ends earlier.
+fn who_stand(parts: &BTreeMap<Member, &Part>) -> BTreeSet<Member> {
+    let mut by_log: Vec<(&Member, &&Part)> = parts.iter().collect();
+    by_log.sort_by_key(|(_, part)| part.last);
+    let mut standing = BTreeSet::new();
+    for (member, part) in by_log {
+        let needs_it = |other: &Member| {
+            let other = parts[other];
+            other.last < part.last && other.voters.contains(member)
+        };
+        if part.voters.contains(member) || standing.iter().any(needs_it) {
+            standing.insert(*member);
+        }
+    }
+    standing
+}
+
+/// Whether so many of those that take part would vote for `candidate` that it would be elected.
+fn could_win(
+    candidate: &Member,
+    parts: &BTreeMap<Member, &Part>,
+    rolled_back: &BTreeSet<Member>,
+) -> bool {
+    let Some(own) = parts.get(candidate) else {
+        return false;
+    };
+    let would_vote = |voter: &&Member| {
+        let part = parts.get(voter);
+        // Those who know that it was rolled back do not count its vote, nor vote for it. Others may; but to wait for them could
+        // be to wait for ever.
+        part.is_some_and(|part| part.last <= own.last) && !rolled_back.contains(voter)
+    };
+    let votes = own.voters.iter().filter(would_vote).count();
+    votes > own.voters.len() / 2 && !rolled_back.contains(candidate)
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::{Digest, Incarnation};
+
+    use super::*;
+    use crate::{Index, Term};
+
+    const OF: u8 = 7;
+
+    fn generation(n: u8) -> Generation {
+        Generation(Digest::from_bytes([n; 32]))
+    }
+
+    fn member(peer: u8, incarnation: u8) -> Member {
+        Member {
+            peer: PeerId::from_bytes([peer; 32]),
+            incarnation: Incarnation::from_bytes([incarnation; 16]),
+        }
+    }
+
+    fn at(index: u64, term: u64) -> Position {
+        Position {
+            term: Term(term),
+            index: Index(index),
+        }
+    }
+
+    fn first(peers: &[u8]) -> Vec<Member> {
+        peers.iter().map(|peer| member(*peer, 1)).collect()
+    }
+
+    fn part(last: Position, commit: Position, voters: &[u8]) -> Remains {
+        Remains {
+            goes_on: false,
+            has_gone_over: false,
+            sealed: None,
+            part: Some(Part {
+                last,
+                commit,
+                has_floor: true,
+                voters: first(voters),
+                named: first(voters),
+                is_observer: false,
+            }),
+            knows: Vec::new(),
+            departed: Vec::new(),
+            rolled_back: Vec::new(),
+        }
+    }
+
+    fn nothing() -> Remains {
+        Remains {
+            part: None,
+            ..part(Position::ZERO, Position::ZERO, &[])
+        }
+    }
+
+    /// What 1 in its first incarnation finds out where others answer so.
+    fn judge(ours: &Remains, floor: Position, answers: &[(Member, u8, Remains)]) -> Finding {
+        judge_by(&Config::default(), ours, floor, answers)
+    }
+
+    fn judge_by(
+        config: &Config,
+        ours: &Remains,
+        floor: Position,
+        answers: &[(Member, u8, Remains)],
+    ) -> Finding {
+        let answers = answers.iter().map(|(member, of, remains)| {
+            let answer = Answer {
+                member: *member,
+                generation: (*of > 0).then(|| generation(*of)),
+                remains: remains.clone(),
+            };
+            (member.peer, answer)
+        });
+        let known = first(&[1, 2, 3, 4]).into_iter().collect();
+        Survey {
+            config,
+            of: generation(OF),
+            me: member(1, 1),
+            ours,
+            floor,
+            known: &known,
+            answers: &answers.collect(),
+            silent: &BTreeSet::new(),
+        }
+        .judge()
+    }
+
+    fn left(finding: Finding) -> Left {
+        match finding {
+            Finding::Stands(left) => left,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Whether 1 goes on where 2 has left for good and 3 has begun anew, with nothing.
+    fn goes_on_beside_one_that_has_forgotten(config: &Config) -> bool {
+        let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
+        let former = Remains {
+            departed: vec![member(2, 1)],
+            ..nothing()
+        };
+        let others = [(member(2, 2), 0, former), (member(3, 2), 0, nothing())];
+        let left = left(judge_by(config, &ours, at(8, 2), &others));
+        assert!(left.is_proved() || left.missing == BTreeSet::from([member(2, 1)]));
+        left.is_proved()
+    }
+
+    #[test]
+    fn who_has_left_proves_nothing_beside_one_that_has_forgotten() {
+        // After 2 had left, 3 may have taken in others, which have all that was written since.
+        assert!(!goes_on_beside_one_that_has_forgotten(&Config::default()));
+        // Both have left: those that had come by then are named.
+        let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
+        let former = |peer: u8, knows: &[u8]| Remains {
+            departed: vec![member(peer, 1)],
+            knows: first(knows),
+            ..nothing()
+        };
+        for (knows, missing) in [(&[1][..], &[][..]), (&[1, 4], &[4])] {
+            let others = [
+                (member(2, 2), 0, former(2, &[1, 3])),
+                (member(3, 2), 0, former(3, knows)),
+            ];
+            let left = left(judge(&ours, at(8, 2), &others));
+            assert_eq!(left.missing, first(missing).into_iter().collect());
+        }
+        // 3 has gone on from the group, and 1 may follow.
+        let goes_on = Remains {
+            has_gone_over: true,
+            ..nothing()
+        };
+        let others = [
+            (member(2, 2), 0, former(2, &[1, 3])),
+            (member(3, 2), OF + 1, goes_on),
+        ];
+        assert!(left(judge(&ours, at(8, 2), &others)).is_proved());
+    }
+
+    #[cfg(smalti_mutants)]
+    #[test]
+    fn deliberate_bugs_are_noticed() {
+        let config = Config {
+            mutant: Some(smalti_base::Mutant::FormerBesideForgetful),
+            ..Config::default()
+        };
+        assert!(goes_on_beside_one_that_has_forgotten(&config));
+    }
+
+    #[test]
+    fn incarnations_that_are_over_are_no_longer_waited_for() {
+        let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
+        let empty = part(Position::ZERO, Position::ZERO, &[]);
+        let two = (member(2, 2), OF, empty.clone());
+        let found = left(judge(&ours, at(8, 2), std::slice::from_ref(&two)));
+        assert!(!found.is_proved());
+        assert_eq!(found.missing, first(&[3]).into_iter().collect());
+        for three in [
+            (member(3, 2), OF, empty),
+            (member(3, 2), 0, nothing()),
+            (member(3, 1), OF + 1, nothing()),
+        ] {
+            let found = left(judge(&ours, at(8, 2), &[two.clone(), three]));
+            assert!(found.is_proved(), "{found:?}");
+            assert_eq!(found.gone, first(&[2, 3]).into_iter().collect());
+            assert_eq!(found.candidate, member(1, 1));
+        }
+    }
+
+    #[test]
+    fn a_candidate_of_the_same_incarnation_may_still_accept_the_creation() {
+        let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
+        let others = [(member(2, 2), 0, nothing()), (member(3, 1), 0, nothing())];
+        let found = left(judge(&ours, at(8, 2), &others));
+        assert_eq!(found.missing, first(&[3]).into_iter().collect());
+    }
+
+    #[test]
+    fn an_incarnation_named_by_an_answer_alone_may_be_younger_than_the_answers() {
+        let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
+        let mut two = part(at(9, 2), at(8, 2), &[1, 2, 3, 5, 6]);
+        let others = |two: &Remains| {
+            [
+                (member(2, 1), OF, two.clone()),
+                (member(3, 2), 0, nothing()),
+                (member(5, 2), 0, nothing()),
+                (member(6, 2), 0, nothing()),
+            ]
+        };
+        assert_eq!(judge(&ours, at(8, 2), &others(&two)), Finding::GoesOn);
+        two.part.as_mut().unwrap().last = at(10, 2);
+        let mut ours = ours;
+        ours.part.as_mut().unwrap().voters = first(&[1, 2, 3, 5, 6]);
+        let found = left(judge(&ours, at(8, 2), &others(&two)));
+        assert_eq!(found.missing, first(&[5, 6]).into_iter().collect());
+    }
+
+    #[test]
+    fn whoever_has_said_farewell_is_not_waited_for() {
+        let ours = part(at(9, 2), at(8, 2), &[1, 2, 3]);
+        let two = (member(2, 2), 0, nothing());
+        let found = left(judge(&ours, at(8, 2), std::slice::from_ref(&two)));
+        assert!(!found.is_proved());
+        let ours = Remains {
+            departed: vec![member(3, 1)],
+            ..ours
+        };
+        assert!(left(judge(&ours, at(8, 2), &[two])).is_proved());
+    }
+
+    #[test]
+    fn members_that_others_know_of_are_waited_for() {
+        let ours = part(at(9, 2), at(8, 2), &[1, 2]);
+        let mut two = nothing();
+        two.knows = vec![member(8, 1)];
+        let found = left(judge(&ours, at(8, 2), &[(member(2, 2), 0, two)]));
+        assert_eq!(found.missing, [member(8, 1)].into());
+    }
+
+    #[test]
+    fn who_can_elect_a_leader_is_left_alone() {
+        // Schedule D1b: 4 alone knows of the voters 1 and 3, and 1 has begun another incarnation.
+        let ours = part(at(5, 1), at(4, 1), &[1, 2, 3]);
+        let two = part(at(5, 1), at(4, 1), &[1, 2, 3]);
+        assert_eq!(
+            judge(&ours, at(4, 1), &[(member(2, 1), OF, two)]),
+            Finding::GoesOn
+        );
+        // Schedule D4: 1 alone has the change that removes 2, and 3 is gone.
+        let ours = part(at(6, 1), at(5, 1), &[1, 3]);
+        let others = [
+            (member(2, 1), OF, part(at(5, 1), at(5, 1), &[1, 2, 3])),
+            (member(3, 2), 0, nothing()),
+        ];
+        let found = left(judge(&ours, at(5, 1), &others));
+        assert!(found.is_proved());
+        assert_eq!(found.candidate, member(1, 1));
+        // Were its log no longer than that of 2, 2 would be elected.
+        let ours = part(at(5, 1), at(5, 1), &[1, 3]);
+        assert_eq!(judge(&ours, at(5, 1), &others), Finding::GoesOn);
+        let mut hears = part(at(5, 1), at(5, 1), &[1, 2, 3]);
+        hears.goes_on = true;
+        assert_eq!(
+            judge(&nothing(), at(5, 1), &[(member(2, 1), OF, hears)]),
+            Finding::GoesOn
+        );
+    }
+
+    #[test]
+    fn who_never_stands_for_election_is_not_waited_for() {
+        // By what 5 has 1 and 2 are a majority; by what they have they need one of 3 and 4.
+        let ours = part(at(5, 1), at(5, 1), &[1, 2, 3, 4]);
+        let others = |voters| {
+            [
+                (member(2, 1), OF, ours.clone()),
+                (member(3, 2), 0, nothing()),
+                (member(4, 2), 0, nothing()),
+                (member(5, 1), OF, part(at(6, 1), at(5, 1), voters)),
+            ]
+        };
+        let finding = judge(&ours, at(5, 1), &others(&[1, 2, 3]));
+        assert_eq!(left(finding).candidate, member(5, 1));
+        let as_voter = judge(&ours, at(5, 1), &others(&[1, 2, 5]));
+        assert_eq!(as_voter, Finding::GoesOn);
+    }
+
+    #[test]
+    fn a_learner_that_is_needed_and_has_the_best_log_is_waited_for() {
+        // 3 is silent. 1 alone has a change that makes a voter of 4, which has later entries of another leader.
+        let ours = part(at(7, 1), at(5, 1), &[1, 2, 3, 4]);
+        let others = |last| {
+            [
+                (member(2, 1), OF, part(at(5, 1), at(5, 1), &[1, 2, 3])),
+                (member(4, 1), OF, part(last, at(5, 1), &[1, 2, 3])),
+            ]
+        };
+        assert_eq!(judge(&ours, at(5, 1), &others(at(6, 2))), Finding::GoesOn);
+        // It does not stand where nobody needs its vote.
+        let mut ours = ours;
+        ours.part.as_mut().unwrap().voters = first(&[1, 3, 5]);
+        let finding = judge(&ours, at(5, 1), &others(at(6, 2)));
+        assert_eq!(left(finding).candidate, member(4, 1));
+    }
+
+    #[test]
+    fn who_was_rolled_back_is_neither_elected_nor_elects() {
+        // 3 is gone. 1 knows that 2 was rolled back; 2 does not.
+        let mut ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
+        let gone = (member(3, 2), 0, nothing());
+        let others = [(member(2, 1), OF, ours.clone()), gone];
+        assert_eq!(judge(&ours, at(5, 1), &others), Finding::GoesOn);
+        ours.rolled_back = first(&[2]);
+        assert!(left(judge(&ours, at(5, 1), &others)).is_proved());
+        let mut longer = ours.clone();
+        longer.part.as_mut().unwrap().last = at(6, 1);
+        longer.rolled_back.clear();
+        let others = [(member(2, 1), OF, longer), others[1].clone()];
+        assert_eq!(
+            left(judge(&ours, at(5, 1), &others)).candidate,
+            member(2, 1)
+        );
+    }
+
+    #[test]
+    fn the_candidate_has_all_that_is_known_to_be_committed() {
+        // 4 has a later entry of a leader that never committed it, in the place of one that 1 knows committed.
+        let ours = part(at(5, 1), at(5, 1), &[1, 2, 3]);
+        let others = |has_floor| {
+            let mut four = part(at(5, 2), at(4, 1), &[1, 2, 3]);
+            four.part.as_mut().unwrap().has_floor = has_floor;
+            [(member(4, 1), OF, four)]
+        };
+        assert_eq!(
+            judge(&ours, at(4, 1), &others(true)),
+            Finding::OtherFloor(at(5, 1))
+        );
+        let candidate = |has_floor| left(judge(&ours, at(5, 1), &others(has_floor))).candidate;
+        assert_eq!(candidate(false), member(1, 1));
+        assert_eq!(candidate(true), member(4, 1));
+    }
+
+    #[test]
+    fn an_entry_that_nobody_has_any_more_makes_nobody_fit_to_go_on_from_nothing() {
+        // The member that knew of entry 9 has begun another incarnation since; 4 has the best log that is left, and 1 none.
+        let mut empty = part(Position::ZERO, Position::ZERO, &[]);
+        empty.part.as_mut().unwrap().has_floor = false;
+        let mut four = part(at(5, 1), at(4, 1), &[2, 3, 4]);
+        four.part.as_mut().unwrap().has_floor = false;
+        let four = [(member(4, 1), OF, four)];
+        assert_eq!(
+            judge(&empty, at(9, 1), &four),
+            Finding::OtherFloor(at(4, 1))
+        );
+    }
+
+    #[test]
+    fn who_has_no_log_cannot_judge() {
+        let empty = part(Position::ZERO, Position::ZERO, &[]);
+        let found = left(judge(&empty, Position::ZERO, &[]));
+        assert!(found.missing.is_empty() && !found.is_proved());
+    }
+
+    #[test]
+    fn of_equal_logs_one_that_may_lead_is_gone_on_from() {
+        let mut ours = part(at(5, 1), at(5, 1), &[2, 3]);
+        ours.part.as_mut().unwrap().is_observer = true;
+        let four = (member(4, 1), OF, part(at(5, 1), at(5, 1), &[2, 3]));
+        assert_eq!(
+            left(judge(&ours, at(5, 1), &[four])).candidate,
+            member(4, 1)
+        );
+    }
+}

@@ -1,0 +1,278 @@
+//! All ways in which two nodes of a group go, one after the other or at once: those that stay go on, and lose nothing.
+
+use bytes::Bytes;
+use smalti_base::time::Duration;
+
+use super::smoke::{Cluster, peer};
+use crate::testing::without_decider;
+use crate::*;
+
+/// How long a node that leaves may take until the others can go on without it.
+const WINDOW: Duration = Duration::from_secs(15);
+
+/// How a node goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    /// It leaves for good, or a node of a group in memory is shut down.
+    Leaves,
+    /// The same, and another node takes its place, under another key.
+    IsReplaced,
+    IsKilled,
+}
+
+/// Which node goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    Leader,
+    /// A voter that follows, or a learner where there is none.
+    Follower,
+    /// One that may vote and does not yet, or an observer where there is none.
+    Learner,
+}
+
+struct Case {
+    cluster: Cluster,
+    /// Commands that were acknowledged.
+    written: Vec<Bytes>,
+}
+
+/// What became of a case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    WentOn,
+    /// A crash took the quorum along, or there was nobody of that role.
+    OutOfBounds,
+}
+
+impl Case {
+    fn new(members: usize, observers: usize, storage: StorageClass) -> Self {
+        let config = Config {
+            storage,
+            ..without_decider()
+        };
+        let mut cluster = Cluster::new(members, config);
+        for n in members..members + observers {
+            cluster.nodes.push(None);
+            cluster.start_as(n, n as u64, LeadershipPreference::Observer);
+        }
+        // They create the group, and those that come later are made voters.
+        cluster.run(Duration::from_secs(15));
+        let written = Vec::new();
+        Self { cluster, written }
+    }
+
+    fn status(&self, n: usize) -> Option<Status<'_>> {
+        let node = self.cluster.nodes[n].as_ref()?;
+        Some(node.status()).filter(|status| status.role != crate::Role::Stopped)
+    }
+
+    fn present(&self) -> impl Iterator<Item = usize> {
+        (0..self.cluster.nodes.len()).filter(|n| self.status(*n).is_some())
+    }
+
+    fn votes(&self, n: usize) -> bool {
+        let status = self.status(n);
+        status.is_some_and(|status| status.configuration.is_voter(&status.me))
+    }
+
+    fn is_observer(&self, n: usize) -> bool {
+        let node = self.cluster.nodes[n].as_ref();
+        node.is_some_and(|_| self.cluster.observers.contains(&n))
+    }
+
+    fn node(&self, role: Role, gone: Option<usize>) -> Option<usize> {
+        let leader = self.cluster.leader();
+        let others = || {
+            self.present()
+                .filter(|n| Some(*n) != gone && Some(*n) != leader)
+        };
+        match role {
+            Role::Leader => leader.filter(|n| Some(*n) != gone),
+            Role::Follower => others()
+                .find(|n| self.votes(*n))
+                .or_else(|| others().next()),
+            Role::Learner => others().filter(|n| !self.votes(*n)).last(),
+        }
+    }
+
+    /// Whether the others can go on if this node dies.
+    fn can_die(&self, n: usize) -> bool {
+        let Some(status) = self.status(n) else {
+            return false;
+        };
+        let voters = &status.configuration.voters;
+        let lives = |voter: &&Member| {
+            let mut present = self.present().filter(|other| *other != n);
+            present.any(|other| self.status(other).is_some_and(|it| it.me == **voter))
+        };
+        voters.iter().filter(lives).count() >= status.configuration.majority()
+    }
+
+    fn begin(&mut self, n: usize, kind: Kind) {
+        if kind == Kind::IsKilled {
+            self.remove(n);
+        } else {
+            self.cluster.input(n, Input::Leave);
+        }
+    }
+
+    /// Waits until the node has gone.
+    fn finish(&mut self, n: usize, kind: Kind) {
+        let until = self.cluster.now + WINDOW;
+        while self.status(n).is_some() && self.cluster.now < until {
+            self.cluster.run(Duration::from_millis(50));
+        }
+        if self.status(n).is_some() {
+            self.cluster.input(n, Input::Depart);
+        }
+        // What it has said last arrives.
+        self.cluster.run(Duration::from_millis(1));
+        self.remove(n);
+        if kind == Kind::IsReplaced {
+            let next = self.cluster.nodes.len();
+            self.cluster.nodes.push(None);
+            self.cluster.start(next, next as u64);
+        }
+    }
+
+    fn remove(&mut self, n: usize) {
+        if self.cluster.nodes[n].take().is_some() {
+            for other in 0..self.cluster.nodes.len() {
+                if self.cluster.nodes[other].is_some() {
+                    self.cluster.input(other, Input::Unbonded(peer(n)));
+                }
+            }
+        }
+    }
+
+    /// A node that stays writes something, within `limit`.
+    fn writes(&mut self, limit: Duration) -> Result<(), String> {
+        let Some(n) = self.present().find(|n| !self.is_observer(*n)) else {
+            return Ok(());
+        };
+        let command = Bytes::from(format!("c{}", self.written.len()));
+        let call = CallId(self.written.len() as u64);
+        self.cluster.input(n, Input::Execute(call, command.clone()));
+        let until = self.cluster.now + limit;
+        loop {
+            let mut done = self.cluster.done.iter();
+            if done.any(|(_, id, outcome)| *id == call && matches!(outcome, Outcome::Applied(..))) {
+                self.written.push(command);
+                return Ok(());
+            }
+            if self.cluster.now >= until {
+                return Err(format!(
+                    "n{n} cannot write within {limit:?}: {:?}",
+                    self.status(n)
+                ));
+            }
+            self.cluster.run(Duration::from_millis(50));
+        }
+    }
+
+    fn has_all(&self) -> Result<(), String> {
+        for n in self.present() {
+            let list = self.cluster.list(n);
+            if let Some(lost) = self.written.iter().find(|command| !list.contains(command)) {
+                return Err(format!("n{n} lacks {lost:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn run(&mut self, gone: [(Role, Kind); 2], at_once: bool) -> Result<End, String> {
+        // A leader that dies is missed first.
+        let limit = |kind: Kind| match kind {
+            Kind::IsKilled => Duration::from_secs(5),
+            Kind::Leaves | Kind::IsReplaced => Duration::from_secs(2),
+        };
+        self.writes(Duration::from_secs(2))?;
+        let mut first = None;
+        for (role, kind) in gone {
+            let Some(n) = self.node(role, first) else {
+                return Ok(End::OutOfBounds);
+            };
+            if kind == Kind::IsKilled && !self.can_die(n) {
+                return Ok(End::OutOfBounds);
+            }
+            let stays = |other: &usize| *other != n && Some(*other) != first;
+            if !self.present().any(|other| stays(&other)) {
+                // All that there is in memory goes with it.
+                return Ok(End::OutOfBounds);
+            }
+            self.begin(n, kind);
+            if at_once && first.is_none() {
+                first = Some(n);
+                continue;
+            }
+            self.finish(n, kind);
+            if let Some(first) = first.take() {
+                self.finish(first, gone[0].1);
+            }
+            self.writes(limit(kind).max(limit(gone[0].1)))?;
+        }
+        self.cluster.run(Duration::from_secs(3));
+        self.has_all()?;
+        Ok(End::WentOn)
+    }
+}
+
+#[test]
+fn members_that_come_later_do_not_take_the_quorum_along() {
+    for later in 1..=5 {
+        let mut case = Case::new(3, 0, StorageClass::Volatile);
+        for n in 3..3 + later {
+            case.cluster.nodes.push(None);
+            case.cluster.start(n, n as u64);
+        }
+        case.cluster.run(Duration::from_secs(30));
+        assert_eq!(case.writes(Duration::from_secs(2)), Ok(()));
+        for n in 3..3 + later {
+            case.remove(n);
+        }
+        assert_eq!(
+            case.writes(Duration::from_secs(5)),
+            Ok(()),
+            "{later} came later"
+        );
+        assert_eq!(case.has_all(), Ok(()));
+    }
+}
+
+#[test]
+fn those_that_stay_go_on_and_lose_nothing() {
+    let kinds = [Kind::Leaves, Kind::IsReplaced, Kind::IsKilled];
+    let roles = [Role::Leader, Role::Follower, Role::Learner];
+    let all: Vec<(Role, Kind)> = roles
+        .iter()
+        .flat_map(|role| kinds.map(|kind| (*role, kind)))
+        .collect();
+    let (mut went_on, mut failures) = (0, Vec::new());
+    for storage in [StorageClass::Volatile, StorageClass::Durable] {
+        for (members, observers) in [(1, 1), (2, 0), (2, 1), (3, 0), (4, 1), (5, 0)] {
+            for (first, second) in all
+                .iter()
+                .flat_map(|first| all.iter().map(move |second| (first, second)))
+            {
+                for at_once in [false, true] {
+                    let mut case = Case::new(members, observers, storage);
+                    match case.run([*first, *second], at_once) {
+                        Ok(End::WentOn) => went_on += 1,
+                        Ok(End::OutOfBounds) => {}
+                        Err(why) => failures.push(format!(
+                            "{storage:?}, {members} members, {observers} observers, {first:?} then {second:?}, at once {at_once}: {why}"
+                        )),
+                    }
+                }
+            }
+        }
+    }
+    println!("{went_on} cases went on");
+    assert!(
+        failures.is_empty(),
+        "{} of them failed:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
+    assert!(went_on > 500, "{went_on}");
+}

@@ -1,0 +1,26 @@
+//! Sans-IO state machines for Raft groups.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | [`group`] | A node's membership in one group. Drivers run [`GroupMachine`](group::GroupMachine). |
+//! | `replica` | Applies the log to the application's state machine, with exactly-once sessions. |
+//! | [`raft`] | Elections, log replication, membership changes and catch-up. |
+//! | [`creation`] | Decides which node creates a group. |
+//! | [`bonds`], [`keys`] | Authenticated connections between members, and the keys of a group. |
+//! | `testing` | The test kit, if the `testing` feature is enabled. |
+//!
+//! The crate root exports the entries, messages and configuration that these modules share.
+//!
+//! This is an internal crate. Applications depend on `smalti`.
+
+pub mod bonds;
+mod common;
+pub mod creation;
+pub mod group;
+pub mod keys;
+pub mod raft;
+mod replica;
+#[cfg(feature = "testing")]
+pub mod testing;
+
+pub use self::common::*;

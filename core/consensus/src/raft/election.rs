@@ -1,0 +1,320 @@
+//! Elections: pre-vote, votes, and what keeps a live leader from being disturbed.
+
+use std::collections::BTreeSet;
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::context::Context;
+use super::leading::Leading;
+use super::progress::Progress;
+use super::state::{Ballot, Raft, State};
+use crate::{
+    LeadershipPreference, Member, Message, Payload, Position, Term, Vote, VoteRequest, WriteId,
+};
+
+impl Raft {
+    /// Tells the voters, and where the leader has slept the learners as well, that this member leads no longer. They may hear it though it does not hear them, and would wait until they
+    /// miss it.
+    pub(super) fn resign(&self, ctx: &mut Context) {
+        let message = Message::NotLeader {
+            term: self.term,
+            leader: None,
+        };
+        // Learners do not miss a leader that sleeps either.
+        let asleep = self.leading().filter(|leading| leading.is_asleep);
+        let learners = asleep.into_iter().flat_map(|it| it.progress.keys());
+        let voters = self.configuration().voters.iter();
+        let others: BTreeSet<Member> = voters.chain(learners).copied().collect();
+        for other in others.into_iter().filter(|other| *other != self.me) {
+            self.send_to(ctx, other, message.clone());
+        }
+    }
+
+    /// A member says that it leads no longer, or that it is gone. Where it was followed, another one is elected soon.
+    pub(crate) fn on_resigned(&mut self, ctx: &mut Context, now: Instant, from: Member) {
+        if self.leader == Some(from) {
+            let term = self.term;
+            self.follow(ctx, now, term, None);
+            // Not all at once.
+            let soon = ctx.jittered(Duration::ZERO, self.config.heartbeat_interval);
+            self.election_at = self.election_at.min(now + soon);
+        }
+    }
+
+    /// Does what is to be done where the time to wait for a leader is over, and says whether it is. `may_stand`: the member is bound
+    /// by nothing to stay out of it.
+    pub(crate) fn election_due(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        may_stand: bool,
+    ) -> bool {
+        if now < self.election_at || self.generation.is_none() || self.leading().is_some() {
+            return false;
+        }
+        self.give_sleeper_up(ctx);
+        if let Some(rounds) = &mut self.rounds {
+            *rounds = rounds.saturating_add(1);
+        }
+        self.await_leader(ctx, now);
+        // A member without a vote may stand as well (Ongaro 2014, section 4.2.2): like any candidate it needs a majority of the voters that
+        // it goes by, and it is none of them. Two majorities for one term share a voter, which votes once. And one of
+        // each majority has what was committed, and refuses its vote to a log without it.
+        let stands = self.is_voter() || self.is_needed;
+        if stands && may_stand {
+            self.ask_whether_elected(ctx, now);
+        } else {
+            self.set_leader(ctx, None);
+        }
+        true
+    }
+
+    /// Asks all voters whether they would vote for us. Nothing changes by it, so that a member that was cut
+    /// off does not depose a leader when it comes back.
+    fn ask_whether_elected(&mut self, ctx: &mut Context, now: Instant) {
+        self.set_leader(ctx, None);
+        let ballot = Ballot {
+            term: self.term.next(),
+            granted: BTreeSet::from([self.me]),
+            own_vote: WriteId(0),
+            transfer: false,
+        };
+        self.state = State::PreCandidate(ballot);
+        self.ask_voters(ctx, false);
+        self.count_votes(ctx, now);
+    }
+
+    /// Stands for election in the next term.
+    pub(crate) fn stand(&mut self, ctx: &mut Context, now: Instant, transfer: bool) {
+        self.set_leader(ctx, None);
+        self.term = self.term.next();
+        self.vote = Some(self.me);
+        self.persist_hard_state(ctx);
+        let ballot = Ballot {
+            term: self.term,
+            granted: BTreeSet::from([self.me]),
+            own_vote: ctx.disk.latest(),
+            transfer,
+        };
+        self.state = State::Candidate(ballot);
+        self.await_leader(ctx, now);
+        self.ask_voters(ctx, transfer);
+        self.count_votes(ctx, now);
+    }
+
+    fn ask_voters(&mut self, ctx: &mut Context, transfer: bool) {
+        let (term, pre) = match &self.state {
+            State::PreCandidate(ballot) => (ballot.term, true),
+            State::Candidate(ballot) => (ballot.term, false),
+            _ => return,
+        };
+        let request = VoteRequest {
+            term,
+            last: self.last(),
+            transfer,
+        };
+        for voter in self.configuration().voters.clone() {
+            if voter == self.me || !ctx.is_connected(&voter) {
+                continue;
+            }
+            if pre {
+                self.send(ctx, voter.peer, Message::PreVote(request));
+            } else {
+                // After a crash we stand in this term again, perhaps with a shorter log: votes that were
+                // given for this request must not be counted for that one. So nobody is asked before
+                // the term is durable.
+                self.send_durably(ctx, voter.peer, Message::RequestVote(request));
+            }
+        }
+    }
+
+    /// A candidate asks for a vote, or whether it would get one. `may_vote`: the member is bound by nothing to refuse it.
+    pub(crate) fn on_vote_request(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        candidate: Member,
+        (request, pre): (VoteRequest, bool),
+        may_vote: bool,
+    ) {
+        let is_granted = may_vote && self.would_vote(ctx, now, candidate, request, pre);
+        // The candidate may go by a change of voters that it alone has, and need this learner for a majority. Where the
+        // other voters cannot beat the log of the candidate, nobody but the learner can be elected.
+        let is_in_the_way = request.last < self.last() && !self.hears_leader(now);
+        if is_in_the_way && !mutant!(self.config, LearnerNeverStands) {
+            self.is_needed = true;
+        }
+        if is_granted && !pre {
+            self.vote = Some(candidate);
+            self.persist_hard_state(ctx);
+            self.await_leader(ctx, now);
+        }
+        if is_granted && pre {
+            self.give_way(ctx, candidate, request.last);
+        }
+        let reply = Message::Vote(Vote {
+            term: request.term,
+            seen: self.term,
+            pre,
+            is_granted,
+        });
+        if pre || mutant!(self.config, VoteNotPersisted) {
+            self.send(ctx, candidate.peer, reply);
+        } else {
+            // A vote that a restart forgets could be given twice in a term, and elect two leaders.
+            self.send_durably(ctx, candidate.peer, reply);
+        }
+    }
+
+    /// Two members that ask at the same time would both stand, and split the votes. Both rank each other alike, and the lower one
+    /// stops asking. It does so only once until there is a leader: its rival may be one that cannot reach a majority.
+    fn give_way(&mut self, ctx: &Context, rival: Member, last: Position) {
+        if self.has_given_way || !matches!(self.state, State::PreCandidate(_)) {
+            return;
+        }
+        let is_willing = |preference| preference == LeadershipPreference::Normal;
+        let peer = ctx.peers.get(&rival.peer);
+        let is_rival_willing = peer.is_some_and(|peer| is_willing(peer.preference));
+        if (last, is_rival_willing, rival) > (self.last(), is_willing(self.preference), self.me) {
+            self.has_given_way = true;
+            self.state = State::Follower;
+        }
+    }
+
+    fn would_vote(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        candidate: Member,
+        request: VoteRequest,
+        pre: bool,
+    ) -> bool {
+        // Its own vote is worth nothing, and would be one of a majority with ours: it has forgotten what it has acknowledged
+        // together with others, and we never had that (schedule H26).
+        if self.is_rolled_back(&candidate) && !mutant!(self.config, VoteForRolledBack) {
+            return false;
+        }
+        // The candidate's configuration says who votes, not ours: a member that was promoted may be needed
+        // before it has heard of it (schedule H17). An observer is in none, but where it was a voter before it began
+        // to observe: then the others may need it to elect a leader that replaces it.
+        if self.is_observer() && !self.is_voter() && request.last <= self.last() {
+            return false;
+        }
+        if mutant!(self.config, PromotedLearnerRefusesVote) && !self.is_voter() {
+            return false;
+        }
+        // A member that hears a leader keeps to it (Ongaro 2014, section 4.2.3), and does not move to the term of
+        // somebody who does not hear it, unless the leader itself wants to hand over.
+        if !request.transfer && self.hears_leader(now) {
+            return false;
+        }
+        // By the log alone: one that is behind the candidate must vote for it too, else a leader that
+        // dies with entries nobody else has leaves nobody to elect (schedule H5).
+        if mutant!(self.config, AbstainWhenBehind) && self.last() < request.last {
+            return false;
+        }
+        let is_up_to_date = request.last >= self.last() || mutant!(self.config, VoteForShorterLog);
+        if pre {
+            return request.term > self.term && is_up_to_date;
+        }
+        if request.term < self.term {
+            return false;
+        }
+        if request.term > self.term {
+            self.follow(ctx, now, request.term, None);
+        }
+        let is_free = self.vote.is_none_or(|vote| vote == candidate);
+        is_free && is_up_to_date && !matches!(self.state, State::Leader(_))
+    }
+
+    /// A voter has answered.
+    pub(crate) fn on_vote(&mut self, ctx: &mut Context, now: Instant, voter: Member, vote: Vote) {
+        if vote.seen > self.term {
+            self.follow(ctx, now, vote.seen, None);
+            return;
+        }
+        // Its store was rolled back: it may have voted for another in this term, and forgotten (schedule H26).
+        if self.is_rolled_back(&voter) {
+            return;
+        }
+        let any_term = mutant!(self.config, StaleVotesCounted);
+        let ((State::PreCandidate(ballot), true) | (State::Candidate(ballot), false)) =
+            (&mut self.state, vote.pre)
+        else {
+            return;
+        };
+        // A vote belongs to the request that asked for it.
+        if (vote.term == ballot.term || any_term) && vote.is_granted {
+            ballot.granted.insert(voter);
+            self.count_votes(ctx, now);
+        }
+    }
+
+    /// Goes on where a majority of our own configuration has granted.
+    pub(crate) fn count_votes(&mut self, ctx: &mut Context, now: Instant) {
+        let (State::PreCandidate(ballot) | State::Candidate(ballot)) = &self.state else {
+            return;
+        };
+        let configuration = self.configuration();
+        // Sets of two incarnations of one peer are sets of two members: a vote counts for the incarnation that gave it.
+        let votes = configuration.voters.intersection(&ballot.granted).count();
+        if votes < configuration.majority() {
+            return;
+        }
+        match &self.state {
+            State::PreCandidate(_) => {
+                let transfer = ballot.transfer;
+                self.stand(ctx, now, transfer);
+            }
+            // Our own vote is a promise like any: it counts once it is durable.
+            State::Candidate(_) if ctx.disk.is_durable(ballot.own_vote) => self.lead(ctx, now),
+            _ => {}
+        }
+    }
+
+    /// Becomes the leader of the present term.
+    pub(crate) fn lead(&mut self, ctx: &mut Context, now: Instant) {
+        self.note_leader();
+        self.forget_former_voters();
+        let mut leading = Leading::new(now, self.term);
+        let last = self.last().index;
+        let bonded = ctx.members_of(self.generation);
+        let bonded: Vec<_> = bonded
+            .map(|(member, peer)| (member, Some(peer.run)))
+            .collect();
+        let voters = self.configuration().voters.iter();
+        for (member, run) in voters.map(|voter| (*voter, None)).chain(bonded) {
+            if member != self.me {
+                let mut progress = Progress::new(now, last);
+                progress.run = run;
+                progress.is_suspect = self.is_rolled_back(&member);
+                leading.progress.insert(member, progress);
+            }
+        }
+        leading.is_accepted = self.commit.0 > 0;
+        self.state = State::Leader(Box::new(leading));
+        self.set_leader(ctx, Some(self.me));
+        // Entries of earlier terms are committed only together with one of ours. Without an entry to go
+        // with, they would wait for the next command, and strong reads with them.
+        if !mutant!(self.config, NoBlankOnElection) && self.last().term != self.term {
+            self.append_own(ctx, Payload::Blank);
+        }
+    }
+
+    /// Whether a message about leadership is for a leader that hands over to us.
+    pub(crate) fn on_timeout_now(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        from: PeerId,
+        term: Term,
+    ) {
+        let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
+        // One that is late would depose a leader that was elected since (schedule H29).
+        if term == self.term && is_from_leader && self.is_voter() && !self.is_observer() {
+            self.stand(ctx, now, true);
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Strong reads by the read index (Ongaro 2014, section 6.4).
+
+use smalti_base::mutant;
+
+use super::context::Context;
+use super::leading::Reader;
+use super::state::{Raft, State};
+use crate::{Index, Message};
+
+/// Reads that wait at a leader, at most; more are dropped, and asked again by those who want them.
+const WAITING_MAX: usize = 65_536;
+/// Those of members that may only read, at most: they do not keep the others' from being answered.
+const OF_READERS_MAX: usize = WAITING_MAX / 2;
+
+impl Raft {
+    /// A read has come to this leader. Answered with an index that covers all that was acknowledged before.
+    pub(crate) fn read_index(&mut self, ctx: &mut Context, reader: Reader) {
+        let commit = self.commit;
+        let is_ready =
+            self.has_committed_in_term() || mutant!(self.config, ReadBeforeOwnTermCommitted);
+        let serves_stale = mutant!(self.config, StaleLeaderServesReads);
+        let State::Leader(leading) = &mut self.state else {
+            return;
+        };
+        let of_reader = matches!(reader, Reader::Unproved(..));
+        if leading.reads.early.len() + leading.reads.waiting.len() >= WAITING_MAX
+            || (of_reader && leading.reads.of_readers >= OF_READERS_MAX)
+        {
+            return;
+        }
+        if serves_stale {
+            self.answer(ctx, reader, commit);
+            return;
+        }
+        leading.reads.of_readers += usize::from(of_reader);
+        // A new leader may not know yet what its predecessors have acknowledged.
+        if !is_ready {
+            leading.reads.early.push(reader);
+            return;
+        }
+        // Only a round that begins after the read came shows that there was no other leader when it came:
+        // an answer on its way may be older (schedule H21).
+        leading.is_round_due = true;
+        leading
+            .reads
+            .waiting
+            .push_back((leading.round + 1, commit, reader));
+    }
+
+    /// Has a round begin for the reads that came before the leader knew what is committed, once it does.
+    pub(crate) fn take_up_early_reads(&mut self) {
+        let has_early = self.leading().is_some_and(|it| !it.reads.early.is_empty());
+        let is_due = has_early && self.has_committed_in_term();
+        if is_due && let State::Leader(leading) = &mut self.state {
+            let (round, commit) = (leading.round + 1, self.commit);
+            leading.is_round_due = true;
+            let early = std::mem::take(&mut leading.reads.early);
+            let waiting = early.into_iter().map(|reader| (round, commit, reader));
+            leading.reads.waiting.extend(waiting);
+        }
+    }
+
+    /// Answers what has become certain.
+    pub(crate) fn confirm_reads(&mut self, ctx: &mut Context) {
+        let me = self.me;
+        let configuration = self.configuration().clone();
+        let unconfirmed = mutant!(self.config, ReadIndexWithoutConfirmation);
+        // Another generation goes on where this one has ended.
+        if self.has_ended && !mutant!(self.config, ReadWhileSealed) {
+            return;
+        }
+        let State::Leader(leading) = &mut self.state else {
+            return;
+        };
+        // Nor is there anything to be read in one that the only one who knows of it may still forget.
+        if leading.reads.is_empty() || !ctx.disk.is_durable(self.silent_until) {
+            return;
+        }
+        let ours = leading.round;
+        let mut confirmed = configuration.reached_by_majority(|voter| {
+            if *voter == me {
+                return ours;
+            }
+            let progress = leading.progress.get(voter);
+            progress.map_or(0, |progress| {
+                if progress.is_suspect {
+                    0
+                } else {
+                    progress.round
+                }
+            })
+        });
+        if unconfirmed && confirmed > 0 {
+            confirmed += 1;
+        }
+        let mut answered = Vec::new();
+        while let Some((round, index, reader)) = leading.reads.waiting.front()
+            && *round <= confirmed
+        {
+            if let Reader::Unproved(..) = reader {
+                leading.reads.of_readers -= 1;
+            }
+            answered.push((*reader, *index));
+            leading.reads.waiting.pop_front();
+        }
+        for (reader, index) in answered {
+            self.answer(ctx, reader, index);
+        }
+    }
+
+    fn answer(&mut self, ctx: &mut Context, reader: Reader, index: Index) {
+        match reader {
+            Reader::Local(id) => self.read_indexes.push((id, index)),
+            Reader::Remote(member, id) | Reader::Unproved(member, id) => {
+                self.send_to(ctx, member, Message::ReadIndexReply { id, index });
+            }
+        }
+    }
+}

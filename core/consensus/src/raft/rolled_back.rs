@@ -1,0 +1,43 @@
+//! Members whose store was rolled back to what it was earlier: they have forgotten what they promised, and do not know it
+//! (schedule H26).
+
+use std::collections::BTreeSet;
+
+use super::state::Raft;
+use crate::Member;
+
+impl Raft {
+    /// Forgets those that vote no longer: nothing rests on what they have promised.
+    pub(crate) fn forget_former_voters(&mut self) {
+        if self.log.configured_at() <= self.commit {
+            let voters = &self.log.configuration().voters;
+            self.rolled_back.retain(|member, _| voters.contains(member));
+        }
+    }
+
+    /// The store of `member` was rolled back.
+    pub(crate) fn note_rolled_back(&mut self, member: Member) {
+        // Nothing rests on what others have promised.
+        if !self.configuration().is_voter(&member) {
+            return;
+        }
+        let committed = self.log.configuration_as_of(self.commit);
+        let demotions = committed.demotions_of(&member.peer);
+        self.rolled_back.insert(member, demotions);
+    }
+
+    /// Whether a voter is known to have been rolled back, and has not been demoted since.
+    pub(crate) fn is_rolled_back(&self, member: &Member) -> bool {
+        let committed = self.log.configuration_as_of(self.commit);
+        let is_demoted = |before: &u32| committed.demotions_of(&member.peer) != *before;
+        self.rolled_back
+            .get(member)
+            .is_some_and(|before| !is_demoted(before))
+    }
+
+    /// All those.
+    pub(crate) fn all_rolled_back(&self) -> BTreeSet<Member> {
+        let all = self.rolled_back.keys().copied();
+        all.filter(|member| self.is_rolled_back(member)).collect()
+    }
+}

@@ -1,0 +1,262 @@
+//! A backup on its way into the state. It is part of the replicated state: every member has the same parts of it.
+
+use bytes::Bytes;
+use smalti_base::wire;
+
+use crate::{
+    ApplyContext, CommandsIter, Outputs, OutputsBuilder, RestoreOutcome, RestoreStep, SessionId,
+    StateMachine,
+};
+
+/// The parts that have come. A clone costs little, whatever their number.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Restoring {
+    /// The session in which they come.
+    pub(super) session: SessionId,
+    parts: im::Vector<Bytes>,
+    len: u64,
+}
+
+impl Restoring {
+    /// Applies steps that came in one session, all of them.
+    pub(super) fn apply<S: StateMachine>(
+        &mut self,
+        state: &mut S,
+        context: ApplyContext,
+        session: SessionId,
+        steps: &mut CommandsIter<'_>,
+    ) -> Outputs {
+        let mut outputs = OutputsBuilder::default();
+        for step in steps {
+            let Some(step) = step else {
+                outputs.push_given_up();
+                continue;
+            };
+            let outcome = self.step(state, context, session, step);
+            outputs
+                .push_with(|buffer| wire::encode_into(&outcome, buffer))
+                .expect("words can always be encoded");
+        }
+        outputs.finish(context.index)
+    }
+
+    fn step<S: StateMachine>(
+        &mut self,
+        state: &mut S,
+        context: ApplyContext,
+        session: SessionId,
+        step: &[u8],
+    ) -> RestoreOutcome {
+        match wire::decode(step) {
+            Ok(RestoreStep::Part { after, bytes }) => self.take(session, after, bytes),
+            // Without all that came before, members could come to another state than was sent.
+            _ if self.session != session => RestoreOutcome::Interrupted,
+            Ok(RestoreStep::Put { digest }) => {
+                let Self { parts, len, .. } = std::mem::take(self);
+                let mut bytes = Vec::with_capacity(usize::try_from(len).unwrap_or_default());
+                parts.iter().for_each(|part| bytes.extend_from_slice(part));
+                if RestoreStep::digest(&bytes) != digest {
+                    return RestoreOutcome::Interrupted;
+                }
+                let chunks = wire::decode::<Vec<Bytes>>(&bytes);
+                let put = chunks
+                    .map_err(|error| error.to_string())
+                    .and_then(|chunks| state.put_back(context, &chunks).map_err(|error| error.0));
+                put.map_or_else(RestoreOutcome::Refused, |()| RestoreOutcome::Done)
+            }
+            Err(error) => RestoreOutcome::Refused(error.to_string()),
+        }
+    }
+
+    fn take(&mut self, session: SessionId, after: u64, bytes: Bytes) -> RestoreOutcome {
+        if after == 0 {
+            *self = Self {
+                session,
+                ..Self::default()
+            };
+        }
+        if (self.session, self.len) != (session, after) {
+            return RestoreOutcome::Interrupted;
+        }
+        self.len += bytes.len() as u64;
+        self.parts.push_back(bytes);
+        RestoreOutcome::Done
+    }
+
+    /// Adds the parts to a snapshot. Nothing where there are none: versions that know of no backups read it then.
+    pub(super) fn append_to(&self, snapshot: &mut Vec<u8>) {
+        if !self.parts.is_empty() {
+            let parts: Vec<&Bytes> = self.parts.iter().collect();
+            let encoded = wire::encode(&(self.session, parts));
+            snapshot.extend(encoded.expect("byte strings can always be encoded"));
+        }
+    }
+
+    /// The parts that a snapshot has.
+    ///
+    /// # Errors
+    /// Where the bytes are none.
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, wire::DecodeError> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        let (session, parts): (SessionId, Vec<Bytes>) = wire::decode(bytes)?;
+        Ok(Self {
+            session,
+            len: parts.iter().map(|part| part.len() as u64).sum(),
+            parts: parts.into(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::Replica;
+    use crate::replica::apply::testing::{List, creation_by, entry, owner};
+    use crate::{
+        BACKUPS_SINCE, Batch, Commands, CommandsBuilder, Config, Entry, FrozenState as _, Index,
+        Payload, Rules, Sequence,
+    };
+
+    /// A member by itself, and the batches of its session.
+    struct Member {
+        replica: Replica<List>,
+        log: Vec<Entry>,
+        next: u64,
+        config: Config,
+    }
+
+    impl Member {
+        fn new(config: Config) -> Self {
+            let machine = Rules::default().machine;
+            let mut member = Self {
+                replica: Replica::new(config.clone(), owner(1), List::default()),
+                log: Vec::new(),
+                next: 1,
+                config,
+            };
+            let rules = Rules::new(BACKUPS_SINCE, machine, &member.config);
+            member.append(creation_by(&member.config).payload);
+            member.append(Payload::Open(owner(1)));
+            member.append(Payload::Rules(rules));
+            member
+        }
+
+        fn append(&mut self, payload: Payload) {
+            let entry = entry(self.log.len() as u64 + 1, payload);
+            self.replica.apply(&entry, &mut |_| {});
+            self.log.push(entry);
+        }
+
+        fn batch(&mut self, commands: Commands) {
+            let first = Sequence(self.next);
+            self.next += u64::from(commands.count());
+            self.append(Payload::Commands(Batch {
+                session: SessionId(Index(2)),
+                first,
+                acked_through: Sequence::ZERO,
+                commands,
+            }));
+        }
+
+        fn command(&mut self, command: &[u8]) {
+            let mut commands = CommandsBuilder::default();
+            commands.push(command);
+            self.batch(commands.take());
+        }
+
+        /// Applies a step, and gives its result.
+        fn step(&mut self, step: &RestoreStep) -> RestoreOutcome {
+            self.batch(step.command());
+            let session = self.replica.sessions().get(SessionId(Index(2)));
+            let outputs = session.unwrap().outputs_of(Sequence(self.next - 1));
+            wire::decode(&outputs.unwrap().get(0).unwrap()).unwrap()
+        }
+
+        fn part(&mut self, after: usize, bytes: &Bytes) -> RestoreOutcome {
+            self.step(&RestoreStep::Part {
+                after: after as u64,
+                bytes: bytes.clone(),
+            })
+        }
+    }
+
+    /// Puts back the state of another time, through a member that begins with a snapshot in the middle.
+    fn all_put_the_same_back(config: Config) {
+        let mut member = Member::new(config);
+        member.command(b"kept");
+        let state = member.replica.state().clone();
+        let bytes = RestoreStep::bytes_of(&state.chunks(4).unwrap());
+        let (first, second) = (bytes.slice(..5), bytes.slice(5..));
+        member.command(b"undone");
+        assert_eq!(member.part(0, &first), RestoreOutcome::Done);
+        member.append(Payload::SnapshotPoint);
+        let mut late = Replica::new(member.config.clone(), owner(2), List::default());
+        let snapshot = member.replica.snapshot().unwrap();
+        late.install(&snapshot).unwrap();
+        let common = member.log.len();
+        member.command(b"undone as well");
+        assert_eq!(member.part(5, &second), RestoreOutcome::Done);
+        let digest = RestoreStep::digest(&bytes);
+        assert_eq!(
+            member.step(&RestoreStep::Put { digest }),
+            RestoreOutcome::Done
+        );
+        assert_eq!(*member.replica.state(), state);
+        member.command(b"after it");
+        for entry in &member.log[common..] {
+            late.apply(entry, &mut |_| {});
+        }
+        assert_eq!(late.state(), member.replica.state());
+        assert_eq!(late.state().0.len(), 2);
+    }
+
+    #[test]
+    fn a_backup_is_put_back_by_all_members_alike() {
+        all_put_the_same_back(Config::default());
+    }
+
+    #[test]
+    fn what_is_not_whole_changes_nothing() {
+        let mut member = Member::new(Config::default());
+        member.command(b"kept");
+        let state = member.replica.state().clone();
+        let bytes = RestoreStep::bytes_of(&[Bytes::from_static(b"\xff")]);
+        let put = RestoreStep::Put {
+            digest: RestoreStep::digest(&bytes),
+        };
+        assert_eq!(member.part(3, &bytes), RestoreOutcome::Interrupted);
+        assert_eq!(member.step(&put), RestoreOutcome::Interrupted);
+        assert_eq!(member.part(0, &bytes.slice(1..)), RestoreOutcome::Done);
+        assert_eq!(member.step(&put), RestoreOutcome::Interrupted);
+        // All of it is there, and it is no state.
+        assert_eq!(member.part(0, &bytes), RestoreOutcome::Done);
+        assert!(matches!(member.step(&put), RestoreOutcome::Refused(_)));
+        assert_eq!(*member.replica.state(), state);
+    }
+
+    #[test]
+    fn parts_are_forgotten_with_their_session() {
+        let mut member = Member::new(Config::default());
+        let bytes = Bytes::from_static(b"part");
+        assert_eq!(member.part(0, &bytes), RestoreOutcome::Done);
+        assert_ne!(member.replica.restoring().len, 0);
+        let mut later = owner(1);
+        later.run.boot += 1;
+        member.append(Payload::Open(later));
+        assert_eq!(*member.replica.restoring(), Restoring::default());
+    }
+
+    #[cfg(smalti_mutants)]
+    #[test]
+    fn deliberate_bugs_are_noticed() {
+        use smalti_base::{Mutant, assert_noticed};
+        let noticed_by: [(Mutant, fn(Config)); 1] =
+            [(Mutant::BackupLostInSnapshot, all_put_the_same_back)];
+        assert_noticed(&noticed_by, |mutant| Config {
+            mutant: Some(mutant),
+            ..Config::default()
+        });
+    }
+}

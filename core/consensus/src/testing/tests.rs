@@ -1,0 +1,319 @@
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use smalti_base::id::{Digest, Incarnation, PeerId};
+
+use super::agreed::Gone;
+use super::*;
+use crate::OutputsBuilder;
+
+fn generation(number: u8) -> Generation {
+    Generation(Digest::from_bytes([number; 32]))
+}
+
+fn agreed() -> Agreed {
+    Agreed::new(generation(1))
+}
+
+fn member(number: u8) -> Member {
+    Member {
+        peer: PeerId::from_bytes([number; 32]),
+        incarnation: Incarnation::from_bytes([number; 16]),
+    }
+}
+
+fn at(index: u64) -> Position {
+    Position {
+        term: Term(1),
+        index: Index(index),
+    }
+}
+
+fn entry(index: u64, term: u64, payload: Payload) -> Entry {
+    Entry {
+        term: Term(term),
+        index: Index(index),
+        payload,
+    }
+}
+
+fn voters(numbers: &[u8]) -> Payload {
+    Payload::Configuration(Configuration {
+        voters: numbers.iter().map(|number| member(*number)).collect(),
+        demotions: BTreeMap::new(),
+    })
+}
+
+fn commit(agreed: &mut Agreed, entry: &Entry) -> bool {
+    agreed.commit(member(0), entry.term, entry, &Gone::default())
+}
+
+fn effect(index: u64) -> Effect {
+    Effect {
+        index: Index(index),
+        command: Bytes::from_static(b"a"),
+        output: Bytes::from_static(b"1"),
+    }
+}
+
+/// An application is told that `effect` took place in generation 1.
+fn acknowledge(ledger: &mut Ledger, effect: &Effect) {
+    let version = Version {
+        generation: generation(1),
+        index: effect.index,
+    };
+    let mut outputs = OutputsBuilder::default();
+    outputs.push(&effect.output);
+    let outcome = Outcome::Applied(version, outputs.finish(effect.index));
+    ledger.ended(&Seen::new(0), &effect.command, &outcome);
+}
+
+fn seal(of: u8, into: u8, index: u64) -> Seal {
+    let weight = Weight {
+        is_established: false,
+        commands: 3,
+        voters: 1,
+        generation: generation(of),
+    };
+    Seal {
+        weight,
+        into: generation(into),
+        at: at(index),
+    }
+}
+
+#[test]
+fn the_same_is_committed_everywhere() {
+    let mut agreed = agreed();
+    assert!(commit(&mut agreed, &entry(3, 2, Payload::Blank)));
+    assert!(!commit(&mut agreed, &entry(3, 2, Payload::Blank)));
+    assert_eq!(agreed.last(), Index(3));
+}
+
+#[test]
+#[should_panic(expected = "state machine safety")]
+fn other_entries_at_a_committed_place_are_found() {
+    let mut agreed = agreed();
+    commit(&mut agreed, &entry(3, 2, Payload::Blank));
+    commit(&mut agreed, &entry(3, 2, Payload::SnapshotPoint));
+}
+
+#[test]
+#[should_panic(expected = "election safety")]
+fn two_leaders_of_a_term_are_found() {
+    let mut agreed = agreed();
+    agreed.leads(Term(2), member(1), 0);
+    agreed.leads(Term(3), member(2), 0);
+    agreed.leads(Term(2), member(2), 0);
+}
+
+#[test]
+#[should_panic(expected = "election safety")]
+fn a_leader_that_leads_again_after_a_restart_is_found() {
+    let mut agreed = agreed();
+    agreed.leads(Term(2), member(1), 0);
+    agreed.leads(Term(2), member(1), 1);
+}
+
+#[test]
+fn logs_may_differ_until_they_have_an_entry_of_one_term() {
+    let mut agreed = agreed();
+    let (blank, point) = (
+        entry(3, 2, Payload::Blank),
+        entry(3, 3, Payload::SnapshotPoint),
+    );
+    agreed.appends(member(1), &blank, None);
+    agreed.appends(member(2), &point, Some(Term(1)));
+    agreed.appends(member(2), &blank, Some(Term(2)));
+    agreed.appends(member(3), &point, Some(Term(1)));
+}
+
+#[test]
+#[should_panic(expected = "log matching")]
+fn another_entry_of_the_same_index_and_term_is_found() {
+    let mut agreed = agreed();
+    agreed.appends(member(1), &entry(3, 2, Payload::Blank), None);
+    agreed.appends(member(2), &entry(3, 2, Payload::SnapshotPoint), None);
+}
+
+#[test]
+#[should_panic(expected = "log matching")]
+fn another_entry_before_the_same_one_is_found() {
+    let mut agreed = agreed();
+    agreed.appends(member(1), &entry(3, 2, Payload::Blank), Some(Term(2)));
+    agreed.appends(member(2), &entry(3, 2, Payload::Blank), Some(Term(1)));
+}
+
+#[test]
+#[should_panic(expected = "leader completeness")]
+fn a_leader_without_a_committed_entry_is_found() {
+    let mut agreed = agreed();
+    let committed = entry(1, 2, Payload::Blank);
+    commit(&mut agreed, &committed);
+    agreed.is_complete(Term(2), member(1), Index(1), |_| None);
+    agreed.is_complete(Term(3), member(1), Index(1), |_| Some(&committed));
+    agreed.is_complete(Term(3), member(1), Index(2), |_| None);
+    agreed.is_complete(Term(3), member(1), Index(1), |_| None);
+}
+
+#[test]
+#[should_panic(expected = "votes in term 2 for")]
+fn two_votes_in_a_term_are_found() {
+    let mut agreed = agreed();
+    agreed.votes(Term(2), member(1), member(2), 0);
+    agreed.votes(Term(2), member(1), member(2), 1);
+    assert!(agreed.has_voted_before(Term(2), member(1), member(3), 1));
+    agreed.votes(Term(2), member(1), member(3), 1);
+}
+
+#[test]
+fn voters_change_one_by_one_and_from_one_to_three() {
+    let mut agreed = agreed();
+    commit(&mut agreed, &entry(1, 1, voters(&[1])));
+    commit(&mut agreed, &entry(2, 1, voters(&[1, 2, 3])));
+    commit(&mut agreed, &entry(3, 1, voters(&[1, 2, 3, 4])));
+    commit(&mut agreed, &entry(4, 1, voters(&[1, 2, 4])));
+    let mut gone = Gone::default();
+    gone.leaving.insert(member(4).peer);
+    agreed.commit(member(0), Term(1), &entry(5, 1, voters(&[1, 2])), &gone);
+    let last = agreed.configuration().map(|voters| voters.voters.len());
+    assert_eq!(last, Some(2));
+}
+
+#[test]
+#[should_panic(expected = "at 2 1 voters come and 1 go at once")]
+fn two_changes_of_voters_at_once_are_found() {
+    let mut agreed = agreed();
+    commit(&mut agreed, &entry(1, 1, voters(&[1, 2, 3])));
+    commit(&mut agreed, &entry(2, 1, voters(&[1, 2, 4])));
+}
+
+#[test]
+fn one_of_three_may_go_that_was_seen_in_another_incarnation() {
+    let mut gone = Gone::default();
+    let [before, after] = [member(3), member(4)];
+    for present in [
+        before,
+        Member {
+            peer: before.peer,
+            ..after
+        },
+    ] {
+        gone.is_present(present);
+    }
+    let mut agreed = agreed();
+    commit(&mut agreed, &entry(1, 1, voters(&[1, 2, 3])));
+    agreed.commit(member(0), Term(1), &entry(2, 1, voters(&[1, 2])), &gone);
+}
+
+#[test]
+#[should_panic(expected = "is demoted, and 2 are left")]
+fn a_demotion_to_two_is_found() {
+    let mut agreed = agreed();
+    commit(&mut agreed, &entry(1, 1, voters(&[1, 2, 3])));
+    commit(&mut agreed, &entry(2, 1, voters(&[1, 2])));
+}
+
+#[test]
+#[should_panic(expected = "has another state")]
+fn states_that_differ_are_found() {
+    let mut agreed = agreed();
+    agreed.applied(member(1), Index(7), 5);
+    agreed.applied(member(2), Index(8), 6);
+    agreed.applied(member(2), Index(7), 6);
+}
+
+#[test]
+#[should_panic(expected = "others have applied it as")]
+fn a_command_at_two_places_is_found() {
+    let mut agreed = agreed();
+    agreed.effect(member(1), &effect(2));
+    agreed.effect(member(2), &effect(2));
+    agreed.effect(member(2), &effect(3));
+}
+
+#[test]
+#[should_panic(expected = "behind Seal")]
+fn a_command_behind_a_seal_is_found() {
+    let mut agreed = agreed();
+    agreed.merging.seal(seal(1, 2, 1));
+    commit(&mut agreed, &entry(2, 1, Payload::Blank));
+    agreed.effect(member(1), &effect(2));
+}
+
+#[test]
+fn a_generation_that_was_reopened_goes_on() {
+    let mut agreed = agreed();
+    agreed.merging.seal(seal(1, 2, 1));
+    assert!(agreed.merging.sealed().is_some());
+    commit(&mut agreed, &entry(2, 1, Payload::Reopened { seal: at(1) }));
+    assert_eq!(agreed.merging.sealed(), None);
+    commit(&mut agreed, &entry(3, 1, Payload::Blank));
+    agreed.effect(member(1), &effect(3));
+}
+
+#[test]
+fn a_seal_that_is_applied_late_does_not_count_what_came_after_its_reopening() {
+    let mut agreed = agreed();
+    agreed.merging.seal(seal(1, 2, 1));
+    commit(&mut agreed, &entry(2, 1, Payload::Reopened { seal: at(1) }));
+    agreed.merging.has_seen(9);
+    agreed.merging.seal(seal(1, 2, 1));
+}
+
+#[test]
+#[should_panic(expected = "has applied 9 commands there")]
+fn more_commands_than_a_seal_counts_are_found() {
+    let mut agreed = agreed();
+    agreed.merging.has_seen(9);
+    agreed.merging.seal(seal(1, 2, 1));
+}
+
+#[test]
+#[should_panic(expected = "have ended for each other")]
+fn generations_that_end_for_each_other_are_found() {
+    let mut ledger = Ledger::default();
+    for (of, into) in [(1, 2), (2, 3), (3, 1)] {
+        let seal = seal(of, into, 1);
+        ledger.agreed(seal.generation()).merging.seal(seal);
+        ledger.somebody_stays(&seal);
+    }
+}
+
+#[test]
+fn a_read_has_to_show_what_was_acknowledged_before_it() {
+    let mut ledger = Ledger::default();
+    ledger.agreed(generation(1)).effect(member(1), &effect(2));
+    let before = ledger.floor();
+    acknowledge(&mut ledger, &effect(2));
+    assert_ne!(ledger.floor(), before);
+}
+
+#[test]
+#[should_panic(expected = "and was applied as")]
+fn an_acknowledgement_of_what_was_not_applied_there_is_found() {
+    let mut ledger = Ledger::default();
+    ledger.agreed(generation(1)).effect(member(1), &effect(2));
+    acknowledge(&mut ledger, &effect(3));
+}
+
+#[test]
+#[should_panic(expected = "is given up or refused")]
+fn a_command_that_is_applied_and_given_up_is_found() {
+    let mut ledger = Ledger::default();
+    ledger.agreed(generation(1)).effect(member(1), &effect(2));
+    ledger.ended(&Seen::new(0), &effect(2).command, &Outcome::GivenUp);
+}
+
+#[test]
+#[should_panic(expected = "was proved to be over")]
+fn an_acknowledgement_in_a_generation_that_is_over_is_found() {
+    let mut ledger = Ledger::default();
+    ledger.is_over(generation(1));
+    let version = Version {
+        generation: generation(1),
+        index: Index(2),
+    };
+    ledger.acknowledges(&version, || true);
+    ledger.acknowledges(&version, || false);
+}

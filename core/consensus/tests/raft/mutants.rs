@@ -1,0 +1,250 @@
+//! Each deliberate bug, and a script that notices it.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use smalti_base::Mutant;
+use smalti_consensus::Config;
+use smalti_consensus::testing::without_decider;
+
+use crate::script;
+
+/// Which script notices which bug. Those without one are left to whole runs under faults.
+const CAUGHT: &[(Mutant, &str)] = &[
+    (
+        Mutant::VoteNotPersisted,
+        "election/a_vote_is_durable_before_it_is_sent",
+    ),
+    (
+        Mutant::AckBeforeFsync,
+        "replication/an_acknowledgement_is_durable",
+    ),
+    (
+        Mutant::CommitOldTermByCount,
+        "replication/only_entries_of_its_own_term_are_committed_by_counting",
+    ),
+    (
+        Mutant::NoBlankOnElection,
+        "election/a_dead_leader_is_replaced",
+    ),
+    (Mutant::VoteForShorterLog, "election/an_old_log_is_refused"),
+    (
+        Mutant::ForgetVoteAtRestart,
+        "election/votes_outlive_a_restart",
+    ),
+    (
+        Mutant::StaleLeaderServesReads,
+        "reads/a_leader_that_is_cut_off_answers_no_read",
+    ),
+    (
+        Mutant::ReadIndexWithoutConfirmation,
+        "reads/an_answer_older_than_the_read_confirms_nothing",
+    ),
+    (
+        Mutant::ReadBeforeOwnTermCommitted,
+        "reads/a_fresh_leader_answers_no_read_before_it_knows_what_is_committed",
+    ),
+    (
+        Mutant::ReadBeforeApplied,
+        "reads/at_the_leader_and_at_a_follower",
+    ),
+    (
+        Mutant::TwoConfigurationsAtOnce,
+        "membership/one_change_at_a_time",
+    ),
+    (
+        Mutant::ConfigurationInForceOnCommit,
+        "election/a_promoted_learner_votes_before_it_knows_of_it",
+    ),
+    (Mutant::AppliedTwice, "sessions/a_duplicate_is_applied_once"),
+    (
+        Mutant::GapAccepted,
+        "sessions/a_lost_command_is_not_taken_for_a_duplicate",
+    ),
+    (
+        Mutant::SessionImplicit,
+        "sessions/a_session_that_has_ended_is_not_opened_by_its_commands",
+    ),
+    (
+        Mutant::UncommittedServed,
+        "catch_up/only_what_is_committed_is_served",
+    ),
+    (
+        Mutant::IncarnationIgnored,
+        "election/a_vote_of_an_earlier_incarnation_is_not_counted",
+    ),
+    (
+        Mutant::LearnerCounted,
+        "replication/learners_are_not_counted",
+    ),
+    (
+        Mutant::PromotedLearnerRefusesVote,
+        "election/a_promoted_learner_votes_before_it_knows_of_it",
+    ),
+    (
+        Mutant::ThreeFromOneUnpersisted,
+        "membership/three_from_one_are_durable_before_the_others_hear_of_it",
+    ),
+    (
+        Mutant::ThreeFromOneCounted,
+        "membership/three_from_one_are_durable_before_they_count",
+    ),
+    (
+        Mutant::LearnerNeverStands,
+        "election/a_learner_that_is_in_the_way_stands",
+    ),
+    (
+        Mutant::ThreeDemotedToTwo,
+        "membership/three_with_a_silent_voter_stay_three",
+    ),
+    (
+        Mutant::AbstainWhenBehind,
+        "election/a_leader_that_dies_with_an_uncommitted_tail_is_replaced",
+    ),
+    (
+        Mutant::FailedSyncRetried,
+        "storage/a_failed_write_stops_the_member",
+    ),
+    (
+        Mutant::RunsByNumberAlone,
+        "storage/a_rolled_back_store_that_has_passed_its_former_number",
+    ),
+    (
+        Mutant::VoteForRolledBack,
+        "storage/a_rolled_back_member_is_not_elected",
+    ),
+    (
+        Mutant::SuspicionEndsWithTerm,
+        "storage/what_a_leader_has_found_out_outlives_its_term",
+    ),
+    (Mutant::NoPreviousTermCheck, "replication/conflict"),
+    (
+        Mutant::StaleVotesCounted,
+        "election/a_vote_of_an_earlier_term_is_not_counted",
+    ),
+    (
+        Mutant::SessionsLostInSnapshot,
+        "sessions/a_snapshot_holds_the_sessions",
+    ),
+    (
+        Mutant::AppliedBehindSeal,
+        "merging/nothing_behind_a_seal_is_applied",
+    ),
+    (
+        Mutant::ReadWhileSealed,
+        "merging/calls_and_reads_end_with_their_generation",
+    ),
+    (
+        Mutant::SealedWhateverItsWeight,
+        "merging/a_seal_is_judged_where_it_lies",
+    ),
+    (
+        Mutant::SealedForEver,
+        "merging/a_generation_that_nobody_takes_in_is_reopened",
+    ),
+    (
+        Mutant::LeavesBeforeCommit,
+        "merging/a_member_leaves_once_the_seal_is_committed",
+    ),
+    (
+        Mutant::LeavesThoughReopened,
+        "merging/a_member_that_knows_of_the_reopening_stays",
+    ),
+    (
+        Mutant::LeavesWithLighterState,
+        "merging/a_member_leaves_with_a_heavier_state_only",
+    ),
+    (
+        Mutant::RecoveryWithoutProof,
+        "recovery/without_proof_the_group_waits",
+    ),
+    (Mutant::PromiseBroken, "recovery/a_promise_is_kept"),
+    (
+        Mutant::WordOfOthers,
+        "recovery/a_promise_that_others_do_not_know_of",
+    ),
+    (
+        Mutant::RecoveryFromAnyLog,
+        "recovery/the_best_log_is_continued",
+    ),
+    (
+        Mutant::DifferencesIgnored,
+        "settings/a_node_with_another_storage_is_refused",
+    ),
+    (
+        Mutant::RulesOfMember,
+        "settings/members_with_other_settings_apply_alike",
+    ),
+    (
+        Mutant::ReaderHeard,
+        "access/a_reader_that_poses_as_a_writer_is_shut_out",
+    ),
+    (Mutant::ReaderRelays, "relaying/a_reader_passes_nothing_on"),
+    (
+        Mutant::RecoveryUnconfirmed,
+        "recovery/two_that_recover_at_once",
+    ),
+    (
+        Mutant::LearnersNotHeard,
+        "forming/nothing_begins_empty_beside_a_learner",
+    ),
+    (
+        Mutant::DeciderAnswersAtOnce,
+        "forming/a_decider_that_has_restarted_listens_first",
+    ),
+    (
+        Mutant::CreatorAloneRecorded,
+        "forming/all_voters_must_be_gone_before_another_creation",
+    ),
+    (
+        Mutant::FormerNamesNobody,
+        "recovery/who_was_away_waits_for_those_that_came_meanwhile",
+    ),
+    (
+        Mutant::ReaderBelieved,
+        "access/a_reader_that_forges_is_not_believed",
+    ),
+    (
+        Mutant::VotersUnannounced,
+        "forming/a_decider_hears_of_new_voters_first",
+    ),
+    (
+        Mutant::LeaversNotReplaced,
+        "membership/a_rolling_restart_keeps_the_voters",
+    ),
+    (
+        Mutant::SilentLeaderNotMissed,
+        "election/a_leader_that_sleeps_is_missed_at_once",
+    ),
+    (
+        Mutant::CompactBeyondDurableSnapshot,
+        "storage/the_log_is_dropped_only_below_a_durable_snapshot",
+    ),
+];
+
+/// Why a run is not what the script says; `None` where it is.
+fn noticed(name: &str, mutant: Option<Mutant>) -> Option<String> {
+    let config = Config {
+        mutant,
+        ..without_decider()
+    };
+    let run = catch_unwind(AssertUnwindSafe(|| script::run(name, config)));
+    match run {
+        Err(panic) => {
+            let text = panic.downcast_ref::<String>().cloned();
+            let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
+            Some(format!("panics: {}", text.unwrap_or_default()))
+        }
+        Ok(run) => run.differences.into_iter().next(),
+    }
+}
+
+#[test]
+fn scripts_notice_deliberate_bugs() {
+    for (mutant, name) in CAUGHT {
+        assert_eq!(noticed(name, None), None, "{name} without a bug");
+        let how = noticed(name, Some(*mutant));
+        let how = how.unwrap_or_else(|| panic!("{name} does not notice {mutant:?}"));
+        let lines: Vec<_> = how.lines().take(12).collect();
+        println!("{mutant:?}, {name}:\n{}\n", lines.join("\n"));
+    }
+}

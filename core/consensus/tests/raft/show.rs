@@ -1,0 +1,564 @@
+//! Messages, entries, writes and events as short lines.
+
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::testing::List;
+use smalti_consensus::{
+    Append, AppendOutcome, AppendReply, Discarded, Entry, Event, Index, Inquiry, Kept, Member,
+    Merge, Message, Outcome, Payload, Phase, Recovery, Remains, Stalled, Status, Vote, VoteRequest,
+    Weight, Write,
+};
+
+use crate::names::{Names, position};
+
+/// What a rule or a command calls the kind of a message.
+pub(crate) const fn kind(message: &Message) -> &'static str {
+    match message {
+        Message::Hello(_) => "hello",
+        Message::Schema { .. } => "schema",
+        Message::Holds { .. } => "holds",
+        Message::PreVote(_) => "prevote",
+        Message::RequestVote(_) => "vote",
+        Message::Vote(Vote { pre: true, .. }) => "prevoted",
+        Message::Vote(_) => "voted",
+        Message::Append(_) => "append",
+        Message::AppendReply(_) => "acked",
+        Message::TimeoutNow { .. } => "timeoutnow",
+        Message::Forward { .. } => "forward",
+        Message::OpenSession { .. } => "open",
+        Message::NotLeader { .. } => "notleader",
+        Message::ReadIndex { .. } => "readindex",
+        Message::ReadIndexReply { .. } => "readreply",
+        Message::Leave => "leave",
+        Message::Fetch { .. } => "fetch",
+        Message::Fetched { .. } => "fetched",
+        Message::Gone { .. } => "gone",
+        Message::FetchManifest => "fetchmanifest",
+        Message::Manifest(_) => "manifest",
+        Message::FetchChunk { .. } => "fetchchunk",
+        Message::Chunk { .. } => "chunk",
+        Message::Invite { .. } => "invite",
+        Message::Promise { .. } => "promise",
+        Message::Creation(_) => "creation",
+        Message::FetchState { .. } => "fetchstate",
+        Message::Merge(merge) => match merge {
+            Merge::Ask { .. } => "askweight",
+            Merge::Weight { .. } => "weight",
+        },
+        Message::Recovery(recover) => match **recover {
+            Inquiry::Ask { .. } => "ask",
+            Inquiry::Answer { .. } => "answer",
+        },
+        Message::Released => "released",
+        Message::Farewell => "farewell",
+        Message::AskToStop => "may I stop",
+        Message::MayStop => "you may stop",
+        Message::Sleep { .. } => "sleep",
+        Message::Kept(kept) => match **kept {
+            Kept::Certificate(_) => "certificate",
+            Kept::Ask => "askkept",
+            Kept::Offer(_) => "offer",
+            Kept::FetchChunks { .. } | Kept::FetchEntries { .. } => "fetchkept",
+            Kept::Chunks { .. } | Kept::Entries { .. } => "kept",
+        },
+    }
+}
+
+/// All kinds, for whoever reads commands.
+pub(crate) const KINDS: [&str; 36] = [
+    "sleep",
+    "certificate",
+    "askkept",
+    "offer",
+    "fetchkept",
+    "kept",
+    "hello",
+    "prevote",
+    "vote",
+    "prevoted",
+    "voted",
+    "append",
+    "acked",
+    "timeoutnow",
+    "forward",
+    "open",
+    "notleader",
+    "readindex",
+    "readreply",
+    "leave",
+    "fetch",
+    "fetched",
+    "gone",
+    "fetchmanifest",
+    "manifest",
+    "fetchchunk",
+    "chunk",
+    "invite",
+    "promise",
+    "creation",
+    "fetchstate",
+    "askweight",
+    "weight",
+    "ask",
+    "answer",
+    "released",
+];
+
+impl Names {
+    fn optional(&self, member: Option<&Member>) -> String {
+        member.map_or_else(|| "nobody".to_owned(), |member| self.member(member))
+    }
+
+    /// A message.
+    pub(crate) fn message(&mut self, message: &Message) -> String {
+        let kind = kind(message);
+        match message {
+            Message::Hello(hello) => {
+                let sealed = hello.sealed.map_or_else(String::new, |seal| {
+                    let generation = self.generation(Some(&seal.generation()));
+                    let into = self.generation(Some(&seal.into));
+                    format!(" {generation} sealed into {into}")
+                });
+                format!(
+                    "{kind} ping {} pong {} commit {} recovered {}{sealed}",
+                    hello.ping, hello.pong, hello.commit, hello.recovered
+                )
+            }
+            Message::PreVote(request) | Message::RequestVote(request) => {
+                format!("{kind} {}", vote_request(*request))
+            }
+            Message::Vote(Vote {
+                term,
+                seen,
+                is_granted,
+                ..
+            }) => {
+                let answer = if *is_granted { "granted" } else { "refused" };
+                let seen = if seen == term {
+                    String::new()
+                } else {
+                    format!(" seen t{seen}")
+                };
+                format!("{kind} t{term} {answer}{seen}")
+            }
+            Message::Append(append) => self.append(append),
+            Message::AppendReply(reply) => acked(*reply),
+            Message::TimeoutNow { term } => format!("{kind} t{term}"),
+            Message::Forward { batches } => {
+                let batches: Vec<_> = batches
+                    .iter()
+                    .map(|batch| {
+                        let commands = commands(batch.commands.iter());
+                        format!("s{} from {} {commands}", batch.session.0, batch.first)
+                    })
+                    .collect();
+                format!("{kind} {}", batches.join(", "))
+            }
+            Message::NotLeader { term, leader } => {
+                format!("{kind} t{term} leader {}", self.optional(leader.as_ref()))
+            }
+            Message::ReadIndex { id } => format!("{kind} {id}"),
+            Message::ReadIndexReply { id, index } => format!("{kind} {id} at {index}"),
+            Message::Fetch { first, last } => format!("{kind} {first}..{last}"),
+            Message::Fetched {
+                entries, commit, ..
+            } => format!("{kind} [{}] commit {commit}", self.entries(entries)),
+            Message::Gone {
+                first,
+                kept_from,
+                commit,
+            } => format!("{kind} {first} kept from {kept_from} commit {commit}"),
+            Message::Manifest(manifest) => match manifest {
+                None => format!("{kind} none"),
+                Some(manifest) => format!(
+                    "{kind} {} of {} chunks",
+                    position(manifest.position),
+                    manifest.chunks.len()
+                ),
+            },
+            Message::FetchChunk {
+                position: at,
+                number,
+            } => {
+                format!("{kind} {number} of {}", position(*at))
+            }
+            Message::Chunk {
+                position: at,
+                number,
+                bytes,
+            } => {
+                let none = if bytes.is_none() { " none" } else { "" };
+                format!("{kind} {number} of {}{none}", position(*at))
+            }
+            Message::Invite { voters, .. } => format!("{kind} {}", self.members(voters)),
+            Message::Creation(charter) => format!(
+                "{kind} {} by {}: {}",
+                self.generation(Some(&charter.generation())),
+                self.member(&charter.creator),
+                self.members(&charter.voters)
+            ),
+            Message::FetchState { above } => {
+                let above = above.map(|above| format!(" above {}", self.weight(&above)));
+                format!("{kind}{}", above.unwrap_or_default())
+            }
+            Message::Merge(Merge::Weight { weight, .. }) => self.weight(weight),
+            Message::Recovery(recover) => self.recover(kind, recover),
+            Message::Kept(kept) => match &**kept {
+                Kept::Certificate(certificate) => format!("{kind} {}", position(certificate.at)),
+                Kept::Offer(Some(offer)) => {
+                    format!("{kind} {}", position(offer.certificate.at))
+                }
+                Kept::Offer(None) => format!("{kind} nothing"),
+                _ => kind.to_owned(),
+            },
+            Message::Merge(Merge::Ask { .. })
+            | Message::OpenSession { .. }
+            | Message::Leave
+            | Message::Schema { .. }
+            | Message::Holds { .. }
+            | Message::Released
+            | Message::Farewell
+            | Message::AskToStop
+            | Message::MayStop
+            | Message::Sleep { .. }
+            | Message::FetchManifest
+            | Message::Promise { .. } => kind.to_owned(),
+        }
+    }
+
+    fn recover(&mut self, kind: &str, recover: &Inquiry) -> String {
+        match recover {
+            Inquiry::Ask {
+                of,
+                floor,
+                is_ordered,
+                promise,
+                ..
+            } => {
+                let of = self.generation(Some(of));
+                let floor = position(*floor);
+                let ordered = if *is_ordered { ", ordered" } else { "" };
+                let promise = promise.as_ref().map_or_else(String::new, |promise| {
+                    let (left, gone) = (&promise.participants, &promise.gone);
+                    let (left, gone) = (self.members(left), self.members(gone));
+                    format!(", promise: left {left}, gone {gone}")
+                });
+                format!("{kind} of {of} floor {floor}{ordered}{promise}")
+            }
+            Inquiry::Answer { of, remains, .. } => {
+                let of = self.generation(Some(of));
+                format!("{kind} of {of}: {}", self.remains(remains))
+            }
+        }
+    }
+
+    fn remains(&mut self, remains: &Remains) -> String {
+        let part = remains.part.as_ref().map_or_else(
+            || "no member".to_owned(),
+            |part| {
+                let lacks = if part.has_floor { "" } else { " lacks it" };
+                let named = self.members(&part.named);
+                let (last, commit) = (position(part.last), position(part.commit));
+                format!("last {last} commit {commit}{lacks} names {named}")
+            },
+        );
+        let goes_on = if remains.goes_on { ", goes on" } else { "" };
+        let gone_over = if remains.has_gone_over {
+            ", has gone over"
+        } else {
+            ""
+        };
+        let rolled_back = match &remains.rolled_back[..] {
+            [] => String::new(),
+            rolled_back => format!(", rolled back {}", self.members(rolled_back)),
+        };
+        format!(
+            "{part}, knows {}{rolled_back}{goes_on}{gone_over}",
+            self.members(&remains.knows)
+        )
+    }
+
+    /// What a generation weighs.
+    fn weight(&mut self, weight: &Weight) -> String {
+        let Weight {
+            is_established,
+            commands,
+            voters,
+            generation,
+        } = weight;
+        let generation = self.generation(Some(generation));
+        let established = if *is_established { ", established" } else { "" };
+        format!("{generation} of {commands} commands and {voters} voters{established}")
+    }
+
+    fn append(&mut self, append: &Append) -> String {
+        let entries = if append.entries.is_empty() {
+            String::new()
+        } else {
+            format!(" [{}]", self.entries(&append.entries))
+        };
+        let kept_from = if append.kept_from == Index(1) {
+            String::new()
+        } else {
+            format!(" kept from {}", append.kept_from)
+        };
+        let round = match append.round {
+            Append::NO_ROUND => String::new(),
+            round => format!(" round {round}"),
+        };
+        format!(
+            "append t{} prev {}{entries} commit {}{kept_from}{round}",
+            append.term,
+            position(append.previous),
+            append.commit,
+        )
+    }
+
+    /// Entries: all of them where they are few.
+    pub(crate) fn entries(&mut self, entries: &[Entry]) -> String {
+        const FEW: usize = 8;
+        match entries {
+            [first, .., last] if entries.len() > FEW => format!(
+                "{}..{}",
+                position(first.position()),
+                position(last.position())
+            ),
+            _ => {
+                let entries: Vec<_> = entries.iter().map(|entry| self.entry(entry)).collect();
+                entries.join(", ")
+            }
+        }
+    }
+
+    /// An entry.
+    pub(crate) fn entry(&mut self, entry: &Entry) -> String {
+        let payload = match &entry.payload {
+            Payload::Creation(charter) => {
+                let generation = self.generation(Some(&charter.generation()));
+                format!("creation {generation}")
+            }
+            Payload::Blank => "blank".to_owned(),
+            Payload::Configuration(configuration) => {
+                format!("voters {}", self.members(&configuration.voters))
+            }
+            Payload::Open(owner) => format!("open {}", self.member(&owner.member)),
+            Payload::Commands(batch) => {
+                let commands = commands(batch.commands.iter());
+                format!("s{} from {} {commands}", batch.session.0, batch.first)
+            }
+            Payload::SnapshotPoint => "snapshot point".to_owned(),
+            Payload::Rules(rules) => format!("rules of release {}", rules.release),
+            Payload::Sealed { target } => format!("sealed for {}", self.weight(target)),
+            Payload::Reopened { seal } => format!("reopened after {}", position(*seal)),
+        };
+        format!("{} {payload}", position(entry.position()))
+    }
+
+    /// A write.
+    pub(crate) fn write(&mut self, write: &Write) -> String {
+        let mut parts = Vec::new();
+        if write.reset {
+            parts.push("reset".to_owned());
+        }
+        if let Some(hard) = &write.hard_state {
+            let generation = self.generation(hard.generation.as_ref());
+            let vote = self.optional(hard.vote.as_ref());
+            parts.push(format!("{generation} t{} vote {vote}", hard.term));
+        }
+        if let Some(chunk) = &write.staged {
+            parts.push(format!(
+                "chunk {} of {}",
+                chunk.number,
+                position(chunk.position)
+            ));
+        }
+        if let Some(manifest) = &write.snapshot {
+            parts.push(format!("snapshot {}", position(manifest.position)));
+        }
+        if write.drop_log {
+            parts.push("drop log".to_owned());
+        }
+        if let Some(through) = write.compact_through {
+            parts.push(format!("compact through {through}"));
+        }
+        if !write.entries.is_empty() {
+            parts.push(format!("[{}]", self.entries(&write.entries)));
+        }
+        parts.join(", ")
+    }
+
+    /// An event.
+    pub(crate) fn event(&mut self, event: &Event) -> String {
+        match event {
+            Event::Joined(generation) => format!("joins {}", self.generation(Some(generation))),
+            Event::LeftGeneration(generation) => {
+                format!("leaves {}", self.generation(Some(generation)))
+            }
+            Event::Leader(term, leader) => {
+                format!("follows {} in t{term}", self.optional(leader.as_ref()))
+            }
+            Event::Committed(index) => format!("commits {index}"),
+            Event::Restored(index) => format!("restores {index}"),
+            Event::Voting(true) => "votes".to_owned(),
+            Event::Voting(false) => "votes no longer".to_owned(),
+            Event::Discarded(given_up) => {
+                let Discarded {
+                    version,
+                    into,
+                    commands,
+                    commands_in_all,
+                    state,
+                } = &**given_up;
+                let generation = self.generation(Some(&version.generation));
+                let into = self.generation(Some(into));
+                let state: Vec<_> = state.iter().map(|command| text(command)).collect();
+                let state = state.join(" ");
+                format!(
+                    "discards {generation} at {} for {into}, with {commands} of {commands_in_all} commands: {state}",
+                    version.index
+                )
+            }
+            Event::Stalled(stalled) => {
+                let Stalled {
+                    generation,
+                    missing,
+                } = &**stalled;
+                let generation = self.generation(Some(generation));
+                format!(
+                    "stands still in {generation}, waits for {}",
+                    self.members(missing)
+                )
+            }
+            Event::Differs(peer, difference) => {
+                format!("differs from n{}: {difference}", crate::names::node(peer))
+            }
+            Event::Recovered(recovered) => {
+                let Recovery {
+                    parent,
+                    generation,
+                    at,
+                    is_proved,
+                    state,
+                } = &**recovered;
+                let before = self.generation(Some(&parent.generation));
+                let generation = self.generation(Some(generation));
+                let how = if *is_proved { "proved" } else { "not proved" };
+                let had = state.as_ref().map_or_else(String::new, |state| {
+                    let state: Vec<_> = state.iter().map(|command| text(command)).collect();
+                    format!(", had {}", state.join(" "))
+                });
+                format!(
+                    "recovers {before} at {} into {generation} from {}, {how}{had}",
+                    parent.index,
+                    position(*at)
+                )
+            }
+            other => format!("{other:?}"),
+        }
+    }
+
+    /// How a call ended.
+    pub(crate) fn outcome(&mut self, outcome: &Outcome) -> String {
+        match outcome {
+            Outcome::Applied(version, outputs) => format!(
+                "applied at {} of {}: {}",
+                version.index,
+                self.generation(Some(&version.generation)),
+                text(&outputs.get(0).unwrap_or_default())
+            ),
+            Outcome::OutputLost { .. } => "applied, output lost".to_owned(),
+            Outcome::GivenUp => "given up".to_owned(),
+            Outcome::Rejected(rejection) => format!("rejected: {rejection}"),
+            Outcome::Unknown => "unknown".to_owned(),
+            Outcome::Discarded { generation, into } => format!(
+                "discarded with {} for {}",
+                self.generation(Some(generation)),
+                self.generation(Some(into))
+            ),
+        }
+    }
+
+    /// Where a member stands.
+    pub(crate) fn status(&mut self, status: &Status<'_>) -> String {
+        let generation = self.generation(status.generation.as_ref());
+        let phase = match status.phase {
+            Phase::Open => "",
+            Phase::Sealed(_) => " (sealed)",
+        };
+        let stalled = if status.stalled.is_some() {
+            " (stalled)"
+        } else {
+            ""
+        };
+        format!(
+            "{} {:?} of {generation}{phase}{stalled} in t{}, follows {}, last {}, commit {}, applied {}, kept from {}, voters {}",
+            self.member(&status.me),
+            status.role,
+            status.term,
+            self.optional(status.leader.as_ref()),
+            position(status.last),
+            status.commit,
+            status.applied,
+            status.kept_from,
+            self.members(&status.configuration.voters)
+        )
+    }
+}
+
+fn vote_request(request: VoteRequest) -> String {
+    let transfer = if request.transfer { " transfer" } else { "" };
+    format!(
+        "t{} last {}{transfer}",
+        request.term,
+        position(request.last)
+    )
+}
+
+fn acked(reply: AppendReply) -> String {
+    let outcome = match reply.outcome {
+        AppendOutcome::Matched(index) => format!("matched {index}"),
+        AppendOutcome::Conflict {
+            refused,
+            hint,
+            catching_up,
+        } => {
+            let catching_up = if catching_up { " catching up" } else { "" };
+            format!("conflict at {refused} hint {}{catching_up}", position(hint))
+        }
+    };
+    format!("acked t{} {outcome} round {}", reply.term, reply.round)
+}
+
+fn commands<'a>(commands: impl Iterator<Item = Option<&'a [u8]>>) -> String {
+    const SHOWN: usize = 8;
+    let texts: Vec<_> = commands
+        .map(|command| command.map_or_else(|| "_".to_owned(), text))
+        .collect();
+    match &texts[..] {
+        [first, .., last] if texts.len() > SHOWN => format!("{first} .. {last}"),
+        _ => texts.join(" "),
+    }
+}
+
+/// Bytes that are text.
+pub(crate) fn text(bytes: &[u8]) -> String {
+    const SHOWN: usize = 24;
+    let text = String::from_utf8_lossy(bytes);
+    if text.len() > SHOWN {
+        return format!("{}+{}", &text[..4], text.len() - 4);
+    }
+    text.into_owned()
+}
+
+/// What a member has applied.
+pub(crate) fn list(raft: &GroupMachine<List>) -> String {
+    const SHOWN: usize = 12;
+    let commands = raft.state().commands().iter();
+    let commands: Vec<_> = commands.map(|command| text(command)).collect();
+    match &commands[..] {
+        [] => "nothing".to_owned(),
+        [first, .., last] if commands.len() > SHOWN => {
+            format!("{first} .. {last} ({})", commands.len())
+        }
+        _ => commands.join(" "),
+    }
+}

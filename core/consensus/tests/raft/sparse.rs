@@ -1,0 +1,139 @@
+//! Random runs in which few members are connected to each other: what scripts check of safety holds in all of them, and in the end
+//! every member writes and reads, with one member at most between it and the leader.
+
+use std::fmt::Write as _;
+
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::SeedableRng;
+use smalti_consensus::testing::without_decider;
+
+use crate::cluster::Cluster;
+
+const NODES: u64 = 5;
+const RUNS: u64 = 40;
+/// Commands of one run before it is left in peace.
+const STEPS: u32 = 60;
+
+/// The members in any order, and the places between which there is no connection: a ring, or two halves with one in common.
+const RING: &[(usize, usize)] = &[(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)];
+const BRIDGE: &[(usize, usize)] = &[(0, 3), (0, 4), (1, 3), (1, 4)];
+
+struct Run {
+    cluster: Cluster,
+    rng: ChaCha8Rng,
+    /// What was done, to be read where it fails.
+    script: String,
+}
+
+impl Run {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.rng.next_u64() % bound
+    }
+
+    fn node(&mut self) -> u64 {
+        1 + self.below(NODES)
+    }
+
+    /// Whether the command could be carried out: there may be nothing to deliver, or nobody to ask.
+    fn command(&mut self, line: &str) -> bool {
+        writeln!(self.script, "{line}").expect("a string takes everything");
+        self.cluster.command(line).is_ok()
+    }
+
+    /// Connects all but the pairs of a ring or of two halves, in an order that is drawn.
+    fn thin_out(&mut self) {
+        let mut left: Vec<u64> = (1..=NODES).collect();
+        let mut order = Vec::new();
+        while !left.is_empty() {
+            let place = self.below(left.len() as u64) as usize;
+            order.push(left.remove(place));
+        }
+        let apart = if self.below(2) == 0 { RING } else { BRIDGE };
+        for one in 0..order.len() {
+            for other in one + 1..order.len() {
+                let name = if apart.contains(&(one, other)) {
+                    "unbond"
+                } else {
+                    "bond"
+                };
+                self.command(&format!("{name} n{} n{}", order[one], order[other]));
+            }
+        }
+    }
+
+    fn trouble(&mut self, step: u32) {
+        let (one, other) = (self.node(), self.node());
+        match self.below(16) {
+            0..4 => self.command(&format!("execute n{one} c{step}")),
+            4 => self.command(&format!("read n{one} r{step}")),
+            5 if one != other => self.command(&format!("hold n{one}->n{other}")),
+            6 => self.command("release"),
+            7 => self.command("duplicate count=3"),
+            8 => self.command("drop count=2"),
+            9 => self.command("deliver last"),
+            10 if one != other => self.command(&format!("unbond n{one} n{other}")),
+            11 if one != other => self.command(&format!("bond n{one} n{other}")),
+            12 => {
+                self.thin_out();
+                true
+            }
+            13 => {
+                self.command(&format!("crash n{one}")) && self.command(&format!("restart n{one}"))
+            }
+            _ => {
+                let time = 10 + self.below(3_000);
+                self.command(&format!("run {time}ms quiet"))
+            }
+        };
+    }
+
+    /// What the members show for a command.
+    fn shown(&mut self, line: &str) -> String {
+        self.cluster.take_trace();
+        assert!(self.command(line), "{line}, after\n{}", self.script);
+        self.cluster.take_trace()
+    }
+}
+
+#[test]
+fn all_members_go_on_after_any_trouble() {
+    for seed in 0..RUNS {
+        let mut run = Run {
+            cluster: Cluster::new(without_decider()),
+            rng: ChaCha8Rng::seed_from_u64(seed),
+            script: String::new(),
+        };
+        run.command("config storage=durable");
+        run.command("start n1 n2 n3 n4 n5");
+        run.command("run 6s quiet");
+        run.thin_out();
+        for step in 0..STEPS {
+            run.trouble(step);
+        }
+        run.command("release");
+        run.thin_out();
+        run.command("run 30s quiet");
+        for node in 1..=NODES {
+            run.command(&format!("execute n{node} last{node}"));
+            run.command(&format!("read n{node} now{node}"));
+        }
+        let answers = run.shown("run 3s");
+        for node in 1..=NODES {
+            for answer in [
+                format!("call last{node} applied"),
+                format!("read now{node} at"),
+            ] {
+                let is_there = answers.contains(&answer);
+                assert!(
+                    is_there,
+                    "seed {seed}: no {answer:?} in\n{answers}after\n{}",
+                    run.script
+                );
+            }
+        }
+        // Nobody takes the leader's place from then on.
+        let changes = run.shown("run 30s");
+        assert_eq!(changes, "ok\n", "seed {seed}, after\n{}", run.script);
+    }
+}
