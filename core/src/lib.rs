@@ -19,7 +19,6 @@
 #[doc(hidden)]
 pub mod buggify;
 pub mod node;
-pub mod protocol;
 pub mod runtime;
 #[doc(hidden)]
 pub mod select;
@@ -161,11 +160,18 @@ pub mod groups {
 /// ```
 pub mod collections {
     pub use smalti_base::id::StoreId;
+    pub use smalti_collections::{
+        Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SchemaConflict, SetChange,
+        Value, VecChange,
+    };
     pub use smalti_consensus::Version;
 
     pub use crate::node::collections::declare::{
         CollectionDef, ReaderDef, ReaderDef as CollectionReader, WriterDef,
         WriterDef as CollectionWriter,
+    };
+    pub use crate::node::collections::kinds::{
+        Batch, Cell, Map, Once, PriorityQueue, Results, Set, Ticket, Vec,
     };
     pub use crate::node::collections::{
         CellReader, CellWriter, Changed, Changes, CollectionConfig, Conflict, Exchanged,
@@ -175,10 +181,6 @@ pub mod collections {
         Writer, Written,
     };
     pub use crate::node::groups::{Condition, Executed};
-    pub use crate::protocol::collections::{
-        Batch, Cell, Collection, Inserted, Key, Map, MapChange, Once, OutOfBounds, PriorityQueue,
-        QueueChange, Results, SchemaConflict, Set, SetChange, Ticket, Value, Vec, VecChange,
-    };
 }
 
 pub use node::{leases, metrics};

@@ -5,10 +5,9 @@
 
 use bytes::Bytes;
 use smalti_base::id::Digest;
+use smalti_collections::{Collection, Command, Machine};
 use smalti_consensus::Index;
-use smalti_core::protocol::collections::{
-    Cell, Collection, Command, Machine, Map, Once, PriorityQueue, Set, Vec as List,
-};
+use smalti_core::collections::{Cell, Map, Once, PriorityQueue, Set, Vec as List};
 
 use crate::Seed;
 use crate::script::Script;

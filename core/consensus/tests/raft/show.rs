@@ -452,7 +452,6 @@ impl Names {
                     position(*at)
                 )
             }
-            other => format!("{other:?}"),
         }
     }
 

@@ -1,11 +1,11 @@
 //! Reads and writes of a `Cell` and a `Once`.
 
+use smalti_collections::{AnyValue, CellOperation, Expected, OnceOperation, Value};
+
 use super::error::OpenError;
 use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
-use crate::protocol::collections::{
-    AnyValue, Cell, CellOperation, Expected, Once, OnceOperation, Value,
-};
+use crate::node::collections::kinds::{Cell, Once};
 
 /// Reads a [`Cell`].
 pub type CellReader<T> = Reader<Cell<T>>;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
+use smalti_collections::{AnyChange, Collection, Entry, History};
 use smalti_consensus::{Generation, Index, Version};
 
 use super::member::Shared;
 use super::view::{Seen, View};
 use crate::node::groups::GroupStatus;
 use crate::node::watched::{Edge, Watched};
-use crate::protocol::collections::{AnyChange, Collection, Entry, History};
 
 /// One change of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -264,8 +264,8 @@ mod tests {
     use super::*;
     use crate::node::alone::Alone;
     use crate::node::collections::OpenError;
+    use crate::node::collections::kinds::Cell;
     use crate::node::groups::JoinError;
-    use crate::protocol::collections::Cell;
 
     #[test]
     fn who_knows_the_verifier_of_the_write_secret_alone_opens_readers() {

@@ -3,6 +3,7 @@
 use std::future::Future;
 
 use smalti_base::id::{StoreId, StreamId};
+use smalti_collections::Collection;
 use smalti_messaging::datum::Datum;
 
 use super::config::CollectionConfig;
@@ -11,7 +12,6 @@ use super::handle::{Reader, Writer};
 use super::opened::{Role, open};
 use crate::node::Network;
 use crate::node::streams::{Consumer, ConsumerBuilder, Producer, ProducerBuilder};
-use crate::protocol::collections::Collection;
 
 /// A collection under the name of a type. [`collection!`](crate::collection) makes these.
 pub trait CollectionDef {

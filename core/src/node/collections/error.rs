@@ -2,8 +2,10 @@
 
 use std::fmt;
 
+use smalti_collections::{OutOfBounds, RESULTS_LEN_MAX, SchemaConflict};
+
+use crate::node::collections::kinds::Batch;
 use crate::node::groups::{CommandError, JoinError, Stopped};
-use crate::protocol::collections::{Batch, OutOfBounds, RESULTS_LEN_MAX, SchemaConflict};
 
 /// A collection cannot be opened, or does not come online.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -153,7 +155,7 @@ mod tests {
 
     use super::*;
     use crate::node::alone::Alone;
-    use crate::protocol::collections::{Cell, Map};
+    use crate::node::collections::kinds::{Cell, Map};
 
     #[test]
     fn what_is_too_long_comes_back_and_changes_nothing() {

@@ -3,11 +3,11 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use smalti_collections::{Collection, collection};
 use smalti_consensus::{Generation, RestoreError, Version};
 
 use super::member::State;
 use crate::node::groups::{self, Snapshot as _};
-use crate::protocol::collections::{Collection, collection};
 
 /// This node has come from one generation of a collection to another, in which something acknowledged may be missing.
 ///

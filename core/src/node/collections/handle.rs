@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use smalti_base::id::{PeerId, StoreId};
+use smalti_collections::{Collection, collection};
 use smalti_consensus::{RestoreError, Version};
 
 use super::changes::Changes;
@@ -16,11 +17,11 @@ use super::member::State;
 use super::opened::{Committed, Opened};
 use super::view::View;
 use super::when::When;
+use crate::node::collections::kinds::{Batch, Results, Ticket};
 use crate::node::events::Events;
 use crate::node::groups::{
     CommandError, Discarded, Executed, GroupEvent, GroupStatus, QueryError, Snapshot as _,
 };
-use crate::protocol::collections::{Batch, Collection, Results, Ticket, collection};
 
 /// What a write gives: the version that it made, and what the operation gave.
 pub type Written<C, R> = Result<Executed<R>, WriteError<C>>;

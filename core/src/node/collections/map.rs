@@ -2,11 +2,11 @@
 
 use std::borrow::Borrow;
 
+use smalti_collections::{AnyKey, AnyValue, Expected, Key, MapOperation as Operation, Value};
+
 use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
-use crate::protocol::collections::{
-    AnyKey, AnyValue, Batch, Expected, Key, Map, MapOperation as Operation, Value,
-};
+use crate::node::collections::kinds::{Batch, Map};
 
 /// Reads a [`Map`].
 pub type MapReader<K, V> = Reader<Map<K, V>>;

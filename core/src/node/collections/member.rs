@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use bytes::Bytes;
 use smalti_base::id::UniqueId;
 use smalti_base::schema::TypeInfo;
+use smalti_collections::{Command, Frozen, Machine, Outcome, SchemaConflict};
 use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
 
 use super::shared_snapshot::SharedSnapshot;
 use super::view::Seen;
 use crate::node::groups::{Snapshot, StateMachine};
-use crate::protocol::collections::{Command, Frozen, Machine, Outcome, SchemaConflict};
 
 /// A command of so many bytes is applied beside a view, so that reads need not wait for it, unless others were applied just before it. So many elements are in it
 /// then that copying what is shared costs little for each.

@@ -23,6 +23,7 @@ pub mod declare;
 mod error;
 mod generation_change;
 mod handle;
+pub(crate) mod kinds;
 mod map;
 mod member;
 mod opened;

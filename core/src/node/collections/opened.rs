@@ -8,6 +8,10 @@ use std::sync::Arc;
 
 use smalti_base::id::StoreId;
 use smalti_base::wire::DecodeError;
+use smalti_collections::{
+    Collection, Machine, Operations, Outcome, Reply, Request, SchemaConflict, Schemas, Types,
+    Unwritable,
+};
 use smalti_consensus::{CONDITIONS_SINCE, LeadershipPreference, Version};
 
 use super::changes::Follower;
@@ -16,16 +20,13 @@ use super::error::{OpenError, WriteError};
 use super::member::{Member, Shared};
 use super::view::Seen;
 use crate::node::Network;
+use crate::node::collections::kinds::{Batch, Results};
 use crate::node::events::Events;
 use crate::node::groups::{
     self, CommandError, Consistency, Executed, GenerationChange, Group, GroupEvent, GroupStatus,
     QueryError,
 };
 use crate::node::watched::{Edge, Watched};
-use crate::protocol::collections::{
-    Batch, Collection, Machine, Operations, Outcome, Reply, Request, Results, SchemaConflict,
-    Schemas, Types, Unwritable,
-};
 use crate::runtime::BoxFuture;
 
 /// The purpose that a collection is opened for.

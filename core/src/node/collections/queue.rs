@@ -3,11 +3,13 @@
 use std::borrow::Borrow;
 use std::ops::RangeBounds;
 
+use smalti_collections::{
+    AnyKey, AnyValue, Expected, Inserted, Key, QueueOperation as Operation, Value,
+};
+
 use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
-use crate::protocol::collections::{
-    AnyKey, AnyValue, Expected, Inserted, Key, PriorityQueue, QueueOperation as Operation, Value,
-};
+use crate::node::collections::kinds::PriorityQueue;
 
 /// Reads a [`PriorityQueue`].
 pub type PriorityQueueReader<P, K, V> = Reader<PriorityQueue<P, K, V>>;

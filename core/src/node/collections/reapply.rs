@@ -10,16 +10,16 @@ use std::vec::Vec as List;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::wire;
+use smalti_collections::{
+    AnyEntry, AnyKey, AnyValue, CellOperation, Collection, Key, MapOperation, OnceOperation,
+    Operations, QueueOperation, Value, VecOperation, Written,
+};
 
 use super::error::WriteError;
 use super::handle::Writer;
 use super::view::View;
+use crate::node::collections::kinds::{Batch, Cell, Map, Once, PriorityQueue, Set, Ticket, Vec};
 use crate::node::groups::CommandError;
-use crate::protocol::collections::{
-    AnyEntry, AnyKey, AnyValue, Batch, Cell, CellOperation, Collection, Key, Map, MapOperation,
-    Once, OnceOperation, Operations, PriorityQueue, QueueOperation, Set, Ticket, Value, Vec,
-    VecOperation, Written,
-};
 
 /// A batch is committed once its operations are so long.
 const BATCH_LEN: usize = 1 << 20;

@@ -2,9 +2,11 @@
 
 use std::borrow::Borrow;
 
+use smalti_collections::{AnyKey, Key, SetOperation as Operation};
+
 use super::handle::{Reader, Writer};
 use super::roles::{roles, writes};
-use crate::protocol::collections::{AnyKey, Key, Set, SetOperation as Operation};
+use crate::node::collections::kinds::Set;
 
 /// Reads a [`Set`].
 pub type SetReader<T> = Reader<Set<T>>;

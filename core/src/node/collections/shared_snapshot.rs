@@ -9,11 +9,11 @@
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
+use smalti_collections::{Machine, Schemas};
 use smalti_consensus::Version;
 
 use super::view::Seen;
 use crate::node::watched::Watched;
-use crate::protocol::collections::{Machine, Schemas};
 
 /// The contents of a collection, for all handles of a node.
 pub(super) struct SharedSnapshot {
@@ -189,10 +189,11 @@ mod tests {
 
     use serde::{Deserialize, Serialize};
     use smalti_base::id::Digest;
+    use smalti_collections::{Outcome, Value};
     use smalti_consensus::{Generation, Index};
 
     use super::*;
-    use crate::protocol::collections::{Batch, Map, Outcome, Value};
+    use crate::node::collections::kinds::{Batch, Map};
 
     static CLONES: AtomicU64 = AtomicU64::new(0);
 

@@ -1,8 +1,10 @@
 //! Reads and writes of a `Vec`.
 
+use smalti_collections::{AnyValue, Value, VecOperation as Operation};
+
 use super::handle::{Reader, Writer};
 use super::roles::{roles, writes};
-use crate::protocol::collections::{AnyValue, Value, Vec, VecOperation as Operation};
+use crate::node::collections::kinds::Vec;
 
 /// Reads a [`Vec`].
 pub type VecReader<T> = Reader<Vec<T>>;

@@ -3,9 +3,8 @@
 use std::fmt;
 use std::ops::Deref;
 
+use smalti_collections::{Collection, Frozen, Machine};
 use smalti_consensus::Version;
-
-use crate::protocol::collections::{Collection, Frozen, Machine};
 
 /// The contents of a collection at one moment, unmoved by later writes. A clone costs nothing to speak of.
 ///

@@ -7,12 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use smalti_collections::Collection;
 use smalti_consensus::Version;
 
 use super::opened::Opened;
 use crate::node::groups::{self, Condition};
 use crate::node::watched::{Edge, Watched};
-use crate::protocol::collections::Collection;
 
 /// Makes conditions on a collection.
 ///

@@ -7,16 +7,17 @@ use std::sync::Arc;
 
 use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
+use smalti_collections::{Key, MapChange, Value};
 
 use super::expiry::Expiry;
 use super::lease::{Keeper, Lease};
 use super::slot::Slot;
 use crate::node::Network;
 use crate::node::clock::Clock;
+use crate::node::collections::kinds::Map;
 use crate::node::collections::{CollectionConfig, MapWriter, OpenError, WriteError};
 use crate::node::groups::CommandError;
 use crate::node::tasks::Tasks;
-use crate::protocol::collections::{Key, Map, MapChange, Value};
 
 /// The shortest time to live.
 const TIME_TO_LIVE_MIN: Duration = Duration::from_millis(100);

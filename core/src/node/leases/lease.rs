@@ -3,12 +3,12 @@
 use std::fmt;
 
 use smalti_base::time::{Duration, Instant};
+use smalti_collections::{Key, Value};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::slot::Slot;
 use crate::node::clock::Clock;
 use crate::node::collections::MapWriter;
-use crate::protocol::collections::{Key, Value};
 use crate::watch;
 
 /// A key that this node holds. Dropped, it is released in the background.

@@ -1,0 +1,117 @@
+//! One value, or none.
+
+use smalti_consensus::RestoreError;
+
+use super::AnyChange;
+use super::kind::Kind;
+use crate::Reply;
+use crate::caller::Caller;
+use crate::codec::{
+    Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, only, unknown,
+};
+use crate::command::Failure;
+use crate::history::Noted;
+use crate::snapshot::malformed;
+use crate::value::{AnyValue, Expected, ValueType};
+
+/// What a cell holds.
+#[derive(Clone)]
+pub struct Cell {
+    pub value: Option<AnyValue>,
+    of: ValueType,
+}
+
+impl Cell {
+    pub const fn new(of: ValueType) -> Self {
+        Self { value: None, of }
+    }
+
+    fn write(&mut self, new: Option<AnyValue>, changes: &mut Noted<AnyChange>) -> Option<AnyValue> {
+        if self.value.is_some() || new.is_some() {
+            changes.push(|| AnyChange::Cell(new.clone()));
+        }
+        std::mem::replace(&mut self.value, new)
+    }
+}
+
+impl PartialEq for Cell {
+    fn eq(&self, other: &Self) -> bool {
+        self.value == other.value
+    }
+}
+
+/// What can be done to a cell.
+pub enum CellOperation {
+    /// Puts a value, or none.
+    Write(Option<AnyValue>),
+    /// Puts a value, or none, where there is what is expected.
+    CompareExchange {
+        /// What must be there.
+        expected: Option<Expected>,
+        /// What comes in its place.
+        new: Option<AnyValue>,
+    },
+}
+
+impl Encode for CellOperation {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        match self {
+            Self::Write(new) => (0_u32, new).encode(to),
+            Self::CompareExchange { expected, new } => (1_u32, expected, new).encode(to),
+        }
+    }
+}
+
+impl Decode for CellOperation {
+    type Types = ValueType;
+
+    fn decode(from: &mut Decoder<'_>, of: ValueType, _depth: u32) -> Result<Self, Unreadable> {
+        Ok(match from.next()? {
+            0_u32 => Self::Write(only(from, of)?),
+            1 => Self::CompareExchange {
+                expected: field(from, of)?,
+                new: field(from, of)?,
+            },
+            _ => return Err(unknown()),
+        })
+    }
+}
+
+impl Kind for Cell {
+    type Operation = CellOperation;
+    type Item = AnyValue;
+
+    fn types(&self) -> (ValueType, ValueType) {
+        (self.of, self.of)
+    }
+
+    fn carry_out(
+        &mut self,
+        operation: CellOperation,
+        caller: &mut Caller,
+        changes: &mut Noted<AnyChange>,
+    ) -> Result<Reply, Failure> {
+        Ok(match operation {
+            CellOperation::Write(new) => caller.reply(&self.write(new, changes)),
+            CellOperation::CompareExchange { expected, new } => {
+                let result = if caller.expects_at(expected.as_ref(), self.value.as_ref()) {
+                    Ok(self.write(new, changes))
+                } else {
+                    Err(&self.value)
+                };
+                caller.reply(&result)
+            }
+        })
+    }
+
+    fn items(&self) -> impl Iterator<Item = impl Encode> {
+        self.value.iter()
+    }
+
+    fn put_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
+        match self.value.replace(item) {
+            None => Ok(()),
+            Some(_) => Err(malformed("there is more than one value")),
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Values by key.
+
+use std::ops::Bound;
+
+use smalti_consensus::{CONDITIONS_SINCE, RestoreError};
+
+use super::kind::Kind;
+use super::{AnyChange, Probe};
+use crate::caller::Caller;
+use crate::codec::{
+    Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, only, unknown,
+};
+use crate::command::Failure;
+use crate::element::{AnyKey, KeyType};
+use crate::history::Noted;
+use crate::snapshot::malformed;
+use crate::value::{AnyValue, Expected, ValueType};
+use crate::{MapChange, Reply};
+
+/// The collector of changes.
+type Changes = Noted<AnyChange>;
+
+/// The types of a map's elements, for decoding one.
+type Types = (KeyType, ValueType);
+
+/// What a map holds.
+#[derive(Clone)]
+pub struct Map {
+    entries: im::OrdMap<AnyKey, AnyValue>,
+    types: Types,
+}
+
+/// Entries one after the other, from both ends.
+pub type Entries<'a, E> = Box<dyn DoubleEndedIterator<Item = E> + Send + Sync + 'a>;
+
+impl Map {
+    pub fn new(types: Types) -> Self {
+        Self {
+            entries: im::OrdMap::new(),
+            types,
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub fn get(&self, key: &Probe<'_>) -> Option<&AnyValue> {
+        self.entries.get(key)
+    }
+
+    pub fn iter(&self) -> Entries<'_, (&AnyKey, &AnyValue)> {
+        Box::new(self.entries.iter())
+    }
+
+    /// The entries in a range, which does not end before it starts.
+    pub fn range(
+        &self,
+        range: (Bound<Probe<'_>>, Bound<Probe<'_>>),
+    ) -> Entries<'_, (&AnyKey, &AnyValue)> {
+        Box::new(self.entries.range(range))
+    }
+
+    pub fn into_entries(self) -> Entries<'static, (AnyKey, AnyValue)> {
+        Box::new(self.entries.into_iter())
+    }
+
+    fn insert(&mut self, key: AnyKey, value: AnyValue, changes: &mut Changes) -> Option<AnyValue> {
+        changes.push(|| AnyChange::Map(MapChange::Inserted(key.clone(), value.clone())));
+        self.entries.insert(key, value)
+    }
+
+    fn remove(&mut self, key: AnyKey, changes: &mut Changes) -> Option<AnyValue> {
+        let former = self.entries.remove(&key)?;
+        changes.push(|| AnyChange::Map(MapChange::Removed(key)));
+        Some(former)
+    }
+
+    fn compare_exchange(
+        &mut self,
+        key: AnyKey,
+        expected: Option<&Expected>,
+        new: Option<AnyValue>,
+        caller: &mut Caller,
+        changes: &mut Changes,
+    ) -> Result<Option<AnyValue>, Option<AnyValue>> {
+        let present = self.entries.get(&key);
+        if !caller.expects_at(expected, present) {
+            return Err(present.cloned());
+        }
+        Ok(match new {
+            Some(new) => self.insert(key, new, changes),
+            None => self.remove(key, changes),
+        })
+    }
+}
+
+impl PartialEq for Map {
+    fn eq(&self, other: &Self) -> bool {
+        self.entries == other.entries
+    }
+}
+
+/// What can be done to a map.
+pub enum MapOperation {
+    /// Puts a value for a key.
+    Insert(AnyKey, AnyValue),
+    /// Puts values for keys.
+    Extend(Vec<(AnyKey, AnyValue)>),
+    /// Puts a value for a key, or none, where there is what is expected.
+    CompareExchange {
+        /// The key.
+        key: AnyKey,
+        /// What must be there.
+        expected: Option<Expected>,
+        /// What comes in its place.
+        new: Option<AnyValue>,
+    },
+    /// Removes a key.
+    Remove(AnyKey),
+    /// Removes keys.
+    RemoveMany(Vec<AnyKey>),
+    /// Removes all.
+    Clear,
+    /// Changes nothing, and has the whole command fail where something else is there than expected.
+    Require {
+        /// The key.
+        key: AnyKey,
+        /// What must be there.
+        expected: Option<Expected>,
+    },
+}
+
+impl Encode for MapOperation {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        match self {
+            Self::Insert(key, value) => (0_u32, key, value).encode(to),
+            Self::Extend(entries) => (1_u32, entries).encode(to),
+            Self::CompareExchange { key, expected, new } => (2_u32, key, expected, new).encode(to),
+            Self::Remove(key) => (3_u32, key).encode(to),
+            Self::RemoveMany(keys) => (4_u32, keys).encode(to),
+            Self::Clear => 5_u32.encode(to),
+            Self::Require { key, expected } => (6_u32, key, expected).encode(to),
+        }
+    }
+}
+
+impl Decode for MapOperation {
+    type Types = Types;
+
+    fn decode(
+        from: &mut Decoder<'_>,
+        (key, value): Types,
+        _depth: u32,
+    ) -> Result<Self, Unreadable> {
+        Ok(match from.next()? {
+            0_u32 => Self::Insert(field(from, key)?, field(from, value)?),
+            1 => Self::Extend(only(from, (key, value))?),
+            2 => Self::CompareExchange {
+                key: field(from, key)?,
+                expected: field(from, value)?,
+                new: field(from, value)?,
+            },
+            3 => Self::Remove(only(from, key)?),
+            4 => Self::RemoveMany(only(from, key)?),
+            5 => Self::Clear,
+            // Members that know the first release alone refuse such a command. So do all others, until that release is not in
+            // force any more: else the two would hold different things.
+            6 if from.release >= CONDITIONS_SINCE => Self::Require {
+                key: field(from, key)?,
+                expected: field(from, value)?,
+            },
+            _ => return Err(unknown()),
+        })
+    }
+}
+
+impl Kind for Map {
+    type Operation = MapOperation;
+    type Item = (AnyKey, AnyValue);
+
+    fn types(&self) -> (Types, Types) {
+        (self.types, self.types)
+    }
+
+    fn lowest_key(&self, _: u8) -> Option<&AnyKey> {
+        self.entries.get_min().map(|(key, _)| key)
+    }
+
+    fn carry_out(
+        &mut self,
+        operation: MapOperation,
+        caller: &mut Caller,
+        changes: &mut Changes,
+    ) -> Result<Reply, Failure> {
+        Ok(match operation {
+            MapOperation::Insert(key, value) => caller.reply(&self.insert(key, value, changes)),
+            MapOperation::Extend(entries) => {
+                let before = self.len();
+                for (key, value) in entries {
+                    self.insert(key, value, changes);
+                }
+                caller.reply(&((self.len() - before) as u64))
+            }
+            MapOperation::CompareExchange { key, expected, new } => {
+                let expected = expected.as_ref();
+                let exchanged = self.compare_exchange(key, expected, new, caller, changes);
+                caller.reply(&exchanged)
+            }
+            MapOperation::Remove(key) => caller.reply(&self.remove(key, changes)),
+            MapOperation::RemoveMany(keys) => {
+                let before = self.len();
+                for key in keys {
+                    self.remove(key, changes);
+                }
+                caller.reply(&((before - self.len()) as u64))
+            }
+            MapOperation::Clear => {
+                let before = self.len();
+                if before > 0 {
+                    self.entries = im::OrdMap::new();
+                    changes.push(|| AnyChange::Map(MapChange::Cleared));
+                }
+                caller.reply(&(before as u64))
+            }
+            MapOperation::Require { key, expected } => {
+                if !caller.may_hold(expected.as_ref(), self.entries.get(&key)) {
+                    return Err(Failure::Unmet);
+                }
+                caller.reply(&())
+            }
+        })
+    }
+
+    fn items(&self) -> impl Iterator<Item = impl Encode> {
+        self.entries.iter()
+    }
+
+    fn put_item(&mut self, (key, value): (AnyKey, AnyValue)) -> Result<(), RestoreError> {
+        if (self.entries.get_max()).is_some_and(|(last, _)| *last >= key) {
+            return Err(malformed("keys are not in ascending order"));
+        }
+        self.entries.insert(key, value);
+        Ok(())
+    }
+}

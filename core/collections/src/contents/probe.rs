@@ -1,0 +1,52 @@
+//! Places among keys of unknown types.
+
+use std::borrow::Borrow;
+use std::cmp::Ordering;
+use std::ops::RangeBounds;
+
+use equivalent::{Comparable, Equivalent};
+
+use crate::Key;
+use crate::element::AnyKey;
+
+/// A place among keys, of which is known how it lies beside each.
+pub struct Probe<'a>(&'a dyn Fn(&AnyKey) -> Ordering);
+
+impl<'a> Probe<'a> {
+    pub fn new(place: &'a impl Fn(&AnyKey) -> Ordering) -> Self {
+        Self(place)
+    }
+}
+
+impl Equivalent<AnyKey> for Probe<'_> {
+    fn equivalent(&self, key: &AnyKey) -> bool {
+        self.0(key).is_eq()
+    }
+}
+
+impl Comparable<AnyKey> for Probe<'_> {
+    fn compare(&self, key: &AnyKey) -> Ordering {
+        self.0(key)
+    }
+}
+
+/// How a key lies beside others, whose type is `K`.
+pub fn beside<K, Q>(key: &Q) -> impl Fn(&AnyKey) -> Ordering
+where
+    K: Key + Borrow<Q>,
+    Q: Ord + ?Sized,
+{
+    move |other| key.cmp(other.get::<K>().borrow())
+}
+
+/// Whether a range does not end before it starts.
+pub fn is_ordered<T: Ord>(range: &impl RangeBounds<T>) -> bool {
+    use std::ops::Bound::{Excluded, Included, Unbounded};
+    match (range.start_bound(), range.end_bound()) {
+        (Unbounded, _) | (_, Unbounded) => true,
+        (Included(start), Included(end)) => start <= end,
+        (Included(start) | Excluded(start), Excluded(end)) | (Excluded(start), Included(end)) => {
+            start < end
+        }
+    }
+}

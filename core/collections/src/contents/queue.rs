@@ -1,0 +1,509 @@
+//! Values by key, and keys by priority.
+
+use std::cmp::Ordering;
+use std::ops::Bound;
+
+use equivalent::{Comparable, Equivalent};
+use smalti_consensus::RestoreError;
+
+use super::kind::Kind;
+use super::map::Entries;
+use super::{AnyChange, Probe, is_ordered};
+use crate::caller::Caller;
+use crate::codec::{
+    Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, only, unknown,
+};
+use crate::command::Failure;
+use crate::element::{AnyKey, KeyType};
+use crate::history::Noted;
+use crate::snapshot::malformed;
+use crate::value::{AnyValue, Expected, ValueType};
+use crate::{QueueChange, Reply};
+
+/// The collector of changes.
+type Changes = Noted<AnyChange>;
+
+/// A priority, a key, and its value.
+type Entry = (AnyKey, AnyKey, AnyValue);
+
+/// The types of an entry's parts, for decoding one.
+type Types = (KeyType, KeyType, ValueType);
+
+/// Where priorities are among the types of keys.
+pub const PRIORITIES: u8 = 0;
+
+/// What a priority queue holds.
+#[derive(Clone)]
+pub struct PriorityQueue {
+    entries: im::OrdMap<AnyKey, (AnyKey, AnyValue)>,
+    /// The same keys, by priority.
+    order: im::OrdSet<(AnyKey, AnyKey)>,
+    capacity: Option<u64>,
+    types: Types,
+}
+
+impl PriorityQueue {
+    pub fn new(types: Types) -> Self {
+        Self {
+            entries: im::OrdMap::new(),
+            order: im::OrdSet::new(),
+            capacity: None,
+            types,
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub const fn capacity(&self) -> Option<u64> {
+        self.capacity
+    }
+
+    pub fn get(&self, key: &Probe<'_>) -> Option<&(AnyKey, AnyValue)> {
+        self.entries.get(key)
+    }
+
+    /// All entries, by ascending priority.
+    pub fn iter(&self) -> Entries<'_, (&AnyKey, &AnyKey, &AnyValue)> {
+        Box::new(self.order.iter().filter_map(|place| self.entry(place)))
+    }
+
+    pub fn min(&self) -> Option<(&AnyKey, &AnyKey, &AnyValue)> {
+        self.entry(self.order.get_min()?)
+    }
+
+    pub fn max(&self) -> Option<(&AnyKey, &AnyKey, &AnyValue)> {
+        self.entry(self.order.get_max()?)
+    }
+
+    fn entry<'a>(
+        &'a self,
+        (priority, key): &'a (AnyKey, AnyKey),
+    ) -> Option<(&'a AnyKey, &'a AnyKey, &'a AnyValue)> {
+        // Every key in order has an entry.
+        let (_, value) = self.entries.get(key)?;
+        Some((priority, key, value))
+    }
+
+    pub fn into_entries(self) -> Entries<'static, Entry> {
+        let entries = self.entries;
+        Box::new(self.order.into_iter().filter_map(move |(priority, key)| {
+            // Every key in order has an entry.
+            let (_, value) = entries.get(&key)?;
+            Some((priority, key, value.clone()))
+        }))
+    }
+
+    fn insert(
+        &mut self,
+        priority: AnyKey,
+        key: AnyKey,
+        value: AnyValue,
+        changes: &mut Changes,
+    ) -> Option<(AnyKey, AnyValue)> {
+        changes.push(|| inserted(&priority, &key, &value));
+        self.put_entry(priority, key, value)
+    }
+
+    fn put_entry(
+        &mut self,
+        priority: AnyKey,
+        key: AnyKey,
+        value: AnyValue,
+    ) -> Option<(AnyKey, AnyValue)> {
+        let former = self.entries.insert(key.clone(), (priority.clone(), value));
+        if let Some((former, _)) = &former {
+            self.order.remove(&(former.clone(), key.clone()));
+        }
+        self.order.insert((priority, key));
+        former
+    }
+
+    /// Gives a key another priority.
+    fn update_priority(
+        &mut self,
+        key: AnyKey,
+        priority: AnyKey,
+        changes: &mut Changes,
+    ) -> Option<AnyKey> {
+        let (former, value) = self.entries.remove(&key)?;
+        let place = (former, key);
+        self.order.remove(&place);
+        let (former, key) = place;
+        self.insert(priority, key, value, changes);
+        Some(former)
+    }
+
+    /// Gives a key another value.
+    fn update_value(
+        &mut self,
+        key: &AnyKey,
+        new: AnyValue,
+        changes: &mut Changes,
+    ) -> Option<AnyValue> {
+        let (priority, value) = self.entries.get_mut(key)?;
+        changes.push(|| inserted(priority, key, &new));
+        Some(std::mem::replace(value, new))
+    }
+
+    fn remove(&mut self, key: &AnyKey, changes: &mut Changes) -> Option<(AnyKey, AnyValue)> {
+        let (priority, value) = self.entries.remove(key)?;
+        self.order.remove(&(priority.clone(), key.clone()));
+        changes.push(|| AnyChange::Queue(QueueChange::Removed(key.clone())));
+        Some((priority, value))
+    }
+
+    fn pop(&mut self, end: Option<(AnyKey, AnyKey)>, changes: &mut Changes) -> Option<Entry> {
+        let (_, key) = end?;
+        let (priority, value) = self.remove(&key, changes)?;
+        Some((priority, key, value))
+    }
+
+    fn pop_min(&mut self, changes: &mut Changes) -> Option<Entry> {
+        self.pop(self.order.get_min().cloned(), changes)
+    }
+
+    /// Removes one entry where there are too many.
+    fn evict(&mut self, changes: &mut Changes) -> Option<Entry> {
+        let is_over = self.capacity.is_some_and(|most| self.len() as u64 > most);
+        if is_over { self.pop_min(changes) } else { None }
+    }
+
+    /// Removes what there is too much, and gives how many that were.
+    fn evict_all(&mut self, changes: &mut Changes) -> u64 {
+        std::iter::from_fn(|| self.evict(changes)).count() as u64
+    }
+
+    fn compare_exchange_value(
+        &mut self,
+        key: &AnyKey,
+        expected: &Expected,
+        new: Option<AnyValue>,
+        caller: &mut Caller,
+        changes: &mut Changes,
+    ) -> Result<(), Option<AnyValue>> {
+        match self.entries.get(key) {
+            Some((_, present)) if caller.expects(expected, present) => {
+                match new {
+                    Some(new) => drop(self.update_value(key, new, changes)),
+                    None => drop(self.remove(key, changes)),
+                }
+                Ok(())
+            }
+            present => Err(present.map(|(_, value)| value.clone())),
+        }
+    }
+
+    fn remove_range(
+        &mut self,
+        range: (Bound<AnyKey>, Bound<AnyKey>),
+        changes: &mut Changes,
+    ) -> u64 {
+        if !is_ordered(&range) {
+            return 0;
+        }
+        let (start, end) = &range;
+        let range = (edge(start, Ordering::Greater), edge(end, Ordering::Less));
+        let places = self.order.range(range);
+        let keys: Vec<AnyKey> = places.map(|(_, key)| key.clone()).collect();
+        for key in &keys {
+            self.remove(key, changes);
+        }
+        keys.len() as u64
+    }
+}
+
+impl PartialEq for PriorityQueue {
+    fn eq(&self, other: &Self) -> bool {
+        // The order follows from the entries.
+        self.capacity == other.capacity && self.entries == other.entries
+    }
+}
+
+fn inserted(priority: &AnyKey, key: &AnyKey, value: &AnyValue) -> AnyChange {
+    AnyChange::Queue(QueueChange::Inserted(
+        priority.clone(),
+        key.clone(),
+        value.clone(),
+    ))
+}
+
+/// A place between those of the keys of one priority and those of other priorities.
+struct Edge<'a> {
+    priority: &'a AnyKey,
+    /// On which side of the keys of this priority it is.
+    side: Ordering,
+}
+
+/// Where a range of priorities begins or ends. One that excludes a priority does so at this side of
+/// its keys.
+fn edge(bound: &Bound<AnyKey>, excluding: Ordering) -> Bound<Edge<'_>> {
+    match bound {
+        Bound::Included(priority) => Bound::Included(Edge {
+            priority,
+            side: excluding.reverse(),
+        }),
+        Bound::Excluded(priority) => Bound::Included(Edge {
+            priority,
+            side: excluding,
+        }),
+        Bound::Unbounded => Bound::Unbounded,
+    }
+}
+
+impl Equivalent<(AnyKey, AnyKey)> for Edge<'_> {
+    fn equivalent(&self, _place: &(AnyKey, AnyKey)) -> bool {
+        false
+    }
+}
+
+impl Comparable<(AnyKey, AnyKey)> for Edge<'_> {
+    fn compare(&self, (priority, _): &(AnyKey, AnyKey)) -> Ordering {
+        self.priority.cmp(priority).then(self.side)
+    }
+}
+
+/// What can be done to a priority queue.
+pub enum QueueOperation {
+    /// Puts an entry.
+    Insert(AnyKey, AnyKey, AnyValue),
+    /// Puts entries.
+    Extend(Vec<Entry>),
+    /// Gives a key another priority.
+    UpdatePriority(AnyKey, AnyKey),
+    /// Gives a key another value.
+    UpdateValue(AnyKey, AnyValue),
+    /// Gives a key another value, or removes it, where its value is the one expected.
+    CompareExchangeValue {
+        /// The key.
+        key: AnyKey,
+        /// What its value must be.
+        expected: Expected,
+        /// What comes in its place; `None` removes the key.
+        new: Option<AnyValue>,
+    },
+    /// Removes a key.
+    Remove(AnyKey),
+    /// Removes keys.
+    RemoveKeys(Vec<AnyKey>),
+    /// Removes the keys whose priorities lie between these.
+    RemoveRange(Bound<AnyKey>, Bound<AnyKey>),
+    /// Removes the entry of the lowest priority.
+    PopMin,
+    /// Removes the entry of the highest priority.
+    PopMax,
+    /// Sets how many entries there are at most.
+    SetCapacity(Option<u64>),
+    /// Removes all entries.
+    Clear,
+    /// Puts an entry, where its key is not there.
+    InsertIfAbsent(AnyKey, AnyKey, AnyValue),
+}
+
+impl Encode for QueueOperation {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        match self {
+            Self::Insert(priority, key, value) => (0_u32, priority, key, value).encode(to),
+            Self::Extend(entries) => (1_u32, entries).encode(to),
+            Self::UpdatePriority(key, priority) => (2_u32, key, priority).encode(to),
+            Self::UpdateValue(key, value) => (3_u32, key, value).encode(to),
+            Self::CompareExchangeValue { key, expected, new } => {
+                (4_u32, key, expected, new).encode(to)
+            }
+            Self::Remove(key) => (5_u32, key).encode(to),
+            Self::RemoveKeys(keys) => (6_u32, keys).encode(to),
+            Self::RemoveRange(start, end) => (7_u32, start, end).encode(to),
+            Self::PopMin => 8_u32.encode(to),
+            Self::PopMax => 9_u32.encode(to),
+            Self::SetCapacity(capacity) => (10_u32, capacity).encode(to),
+            Self::Clear => 11_u32.encode(to),
+            Self::InsertIfAbsent(priority, key, value) => (12_u32, priority, key, value).encode(to),
+        }
+    }
+}
+
+impl Decode for QueueOperation {
+    type Types = Types;
+
+    fn decode(from: &mut Decoder<'_>, types: Types, _depth: u32) -> Result<Self, Unreadable> {
+        let (priority, key, value) = types;
+        Ok(match from.next()? {
+            0_u32 => Self::Insert(
+                field(from, priority)?,
+                field(from, key)?,
+                field(from, value)?,
+            ),
+            1 => Self::Extend(only(from, types)?),
+            2 => Self::UpdatePriority(field(from, key)?, field(from, priority)?),
+            3 => Self::UpdateValue(field(from, key)?, field(from, value)?),
+            4 => Self::CompareExchangeValue {
+                key: field(from, key)?,
+                expected: field(from, value)?,
+                new: field(from, value)?,
+            },
+            5 => Self::Remove(only(from, key)?),
+            6 => Self::RemoveKeys(only(from, key)?),
+            7 => Self::RemoveRange(field(from, priority)?, field(from, priority)?),
+            8 => Self::PopMin,
+            9 => Self::PopMax,
+            10 => Self::SetCapacity(only(from, ())?),
+            11 => Self::Clear,
+            12 => Self::InsertIfAbsent(
+                field(from, priority)?,
+                field(from, key)?,
+                field(from, value)?,
+            ),
+            _ => return Err(unknown()),
+        })
+    }
+}
+
+/// A part of a priority queue, as snapshots hold it.
+pub(super) enum QueueItem {
+    /// How many entries there are at most. Comes first, if at all.
+    Capacity(u64),
+    /// An entry.
+    Entry(AnyKey, AnyKey, AnyValue),
+}
+
+impl Decode for QueueItem {
+    type Types = Types;
+
+    fn decode(
+        from: &mut Decoder<'_>,
+        (priority, key, value): Types,
+        _depth: u32,
+    ) -> Result<Self, Unreadable> {
+        Ok(match from.next()? {
+            0_u32 => Self::Capacity(from.next()?),
+            1 => Self::Entry(
+                field(from, priority)?,
+                field(from, key)?,
+                field(from, value)?,
+            ),
+            _ => return Err(unknown()),
+        })
+    }
+}
+
+impl Encode for QueueItem {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        match self {
+            Self::Capacity(capacity) => (0_u32, capacity).encode(to),
+            Self::Entry(priority, key, value) => (1_u32, priority, key, value).encode(to),
+        }
+    }
+}
+
+impl Kind for PriorityQueue {
+    type Operation = QueueOperation;
+    type Item = QueueItem;
+
+    fn types(&self) -> (Types, Types) {
+        (self.types, self.types)
+    }
+
+    fn lowest_key(&self, place: u8) -> Option<&AnyKey> {
+        match place {
+            PRIORITIES => self.order.get_min().map(|(priority, _)| priority),
+            _ => self.entries.get_min().map(|(key, _)| key),
+        }
+    }
+
+    fn carry_out(
+        &mut self,
+        operation: QueueOperation,
+        caller: &mut Caller,
+        changes: &mut Changes,
+    ) -> Result<Reply, Failure> {
+        Ok(match operation {
+            QueueOperation::Insert(priority, key, value) => {
+                let former = self.insert(priority, key, value, changes);
+                // Encoded as `Inserted` is.
+                caller.reply(&(former, self.evict(changes)))
+            }
+            QueueOperation::InsertIfAbsent(priority, key, value) => {
+                if let Some(present) = self.entries.get(&key) {
+                    return Ok(caller.reply(&Err::<(), _>(present.clone())));
+                }
+                self.insert(priority, key, value, changes);
+                caller.reply(&Ok::<_, ()>(self.evict(changes)))
+            }
+            QueueOperation::Extend(entries) => {
+                for (priority, key, value) in entries {
+                    self.insert(priority, key, value, changes);
+                }
+                caller.reply(&self.evict_all(changes))
+            }
+            QueueOperation::UpdatePriority(key, priority) => {
+                caller.reply(&self.update_priority(key, priority, changes))
+            }
+            QueueOperation::UpdateValue(key, value) => {
+                caller.reply(&self.update_value(&key, value, changes))
+            }
+            QueueOperation::CompareExchangeValue { key, expected, new } => {
+                let exchanged = self.compare_exchange_value(&key, &expected, new, caller, changes);
+                caller.reply(&exchanged)
+            }
+            QueueOperation::Remove(key) => caller.reply(&self.remove(&key, changes)),
+            QueueOperation::RemoveKeys(keys) => {
+                let keys = keys.iter();
+                let removed = keys.filter_map(|key| self.remove(key, changes));
+                caller.reply(&(removed.count() as u64))
+            }
+            QueueOperation::RemoveRange(start, end) => {
+                caller.reply(&self.remove_range((start, end), changes))
+            }
+            QueueOperation::PopMin => caller.reply(&self.pop_min(changes)),
+            QueueOperation::PopMax => {
+                caller.reply(&self.pop(self.order.get_max().cloned(), changes))
+            }
+            QueueOperation::SetCapacity(capacity) => {
+                self.capacity = capacity;
+                caller.reply(&self.evict_all(changes))
+            }
+            QueueOperation::Clear => {
+                let before = self.len();
+                if before > 0 {
+                    self.entries = im::OrdMap::new();
+                    self.order = im::OrdSet::new();
+                    changes.push(|| AnyChange::Queue(QueueChange::Cleared));
+                }
+                caller.reply(&(before as u64))
+            }
+        })
+    }
+
+    fn items(&self) -> impl Iterator<Item = impl Encode> {
+        let capacity = self.capacity.map(QueueItem::Capacity);
+        let entries = self.iter().map(|(priority, key, value)| {
+            QueueItem::Entry(priority.clone(), key.clone(), value.clone())
+        });
+        capacity.into_iter().chain(entries)
+    }
+
+    fn put_item(&mut self, item: QueueItem) -> Result<(), RestoreError> {
+        match item {
+            QueueItem::Capacity(capacity) => {
+                if self.capacity.is_some() || self.len() > 0 {
+                    return Err(malformed("a capacity is not in front"));
+                }
+                self.capacity = Some(capacity);
+            }
+            QueueItem::Entry(priority, key, value) => {
+                if self.capacity.is_some_and(|most| self.len() as u64 >= most) {
+                    return Err(malformed("there are more entries than the capacity allows"));
+                }
+                let last = self.order.get_max();
+                let is_ordered = last.is_none_or(|(p, k)| (p, k) < (&priority, &key));
+                if !is_ordered || self.put_entry(priority, key, value).is_some() {
+                    return Err(malformed(
+                        "entries are not in ascending order, each key once",
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! Items, each once.
+
+use smalti_consensus::RestoreError;
+
+use super::kind::Kind;
+use super::map::Entries;
+use super::{AnyChange, Probe};
+use crate::caller::Caller;
+use crate::codec::{Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, only, unknown};
+use crate::command::Failure;
+use crate::element::{AnyKey, KeyType};
+use crate::history::Noted;
+use crate::snapshot::malformed;
+use crate::{Reply, SetChange};
+
+/// The collector of changes.
+type Changes = Noted<AnyChange>;
+
+/// What a set holds.
+#[derive(Clone)]
+pub struct Set {
+    items: im::OrdSet<AnyKey>,
+    item: KeyType,
+}
+
+impl Set {
+    pub fn new(item: KeyType) -> Self {
+        let items = im::OrdSet::new();
+        Self { items, item }
+    }
+
+    pub fn len(&self) -> usize {
+        self.items.len()
+    }
+
+    pub fn contains(&self, item: &Probe<'_>) -> bool {
+        self.items.contains(item)
+    }
+
+    pub fn is_subset(&self, other: &Self) -> bool {
+        self.items.is_subset(&other.items)
+    }
+
+    pub fn iter(&self) -> Entries<'_, &AnyKey> {
+        Box::new(self.items.iter())
+    }
+
+    pub fn into_items(self) -> Entries<'static, AnyKey> {
+        Box::new(self.items.into_iter())
+    }
+
+    fn insert(&mut self, item: AnyKey, changes: &mut Changes) -> bool {
+        let is_new = self.items.insert(item.clone()).is_none();
+        if is_new {
+            changes.push(|| AnyChange::Set(SetChange::Inserted(item)));
+        }
+        is_new
+    }
+
+    fn remove(&mut self, item: AnyKey, changes: &mut Changes) -> bool {
+        let was_there = self.items.remove(&item).is_some();
+        if was_there {
+            changes.push(|| AnyChange::Set(SetChange::Removed(item)));
+        }
+        was_there
+    }
+}
+
+impl PartialEq for Set {
+    fn eq(&self, other: &Self) -> bool {
+        self.items == other.items
+    }
+}
+
+/// What can be done to a set.
+pub enum SetOperation {
+    /// Puts an item.
+    Insert(AnyKey),
+    /// Puts items.
+    Extend(Vec<AnyKey>),
+    /// Removes an item.
+    Remove(AnyKey),
+    /// Removes items.
+    RemoveMany(Vec<AnyKey>),
+    /// Removes all.
+    Clear,
+}
+
+impl Encode for SetOperation {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        match self {
+            Self::Insert(item) => (0_u32, item).encode(to),
+            Self::Extend(items) => (1_u32, items).encode(to),
+            Self::Remove(item) => (2_u32, item).encode(to),
+            Self::RemoveMany(items) => (3_u32, items).encode(to),
+            Self::Clear => 4_u32.encode(to),
+        }
+    }
+}
+
+impl Decode for SetOperation {
+    type Types = KeyType;
+
+    fn decode(from: &mut Decoder<'_>, item: KeyType, _depth: u32) -> Result<Self, Unreadable> {
+        Ok(match from.next()? {
+            0_u32 => Self::Insert(only(from, item)?),
+            1 => Self::Extend(only(from, item)?),
+            2 => Self::Remove(only(from, item)?),
+            3 => Self::RemoveMany(only(from, item)?),
+            4 => Self::Clear,
+            _ => return Err(unknown()),
+        })
+    }
+}
+
+impl Kind for Set {
+    type Operation = SetOperation;
+    type Item = AnyKey;
+
+    fn types(&self) -> (KeyType, KeyType) {
+        (self.item, self.item)
+    }
+
+    fn lowest_key(&self, _: u8) -> Option<&AnyKey> {
+        self.items.get_min()
+    }
+
+    fn carry_out(
+        &mut self,
+        operation: SetOperation,
+        caller: &mut Caller,
+        changes: &mut Changes,
+    ) -> Result<Reply, Failure> {
+        let mut count = |items: Vec<AnyKey>, one: fn(&mut Self, AnyKey, &mut Changes) -> bool| {
+            let items = items.into_iter();
+            let changed = items.filter_map(|item| one(self, item, changes).then_some(()));
+            caller.reply(&(changed.count() as u64))
+        };
+        Ok(match operation {
+            SetOperation::Extend(items) => count(items, Self::insert),
+            SetOperation::RemoveMany(items) => count(items, Self::remove),
+            SetOperation::Insert(item) => caller.reply(&self.insert(item, changes)),
+            SetOperation::Remove(item) => caller.reply(&self.remove(item, changes)),
+            SetOperation::Clear => {
+                let before = self.len();
+                if before > 0 {
+                    self.items = im::OrdSet::new();
+                    changes.push(|| AnyChange::Set(SetChange::Cleared));
+                }
+                caller.reply(&(before as u64))
+            }
+        })
+    }
+
+    fn items(&self) -> impl Iterator<Item = impl Encode> {
+        self.items.iter()
+    }
+
+    fn put_item(&mut self, item: AnyKey) -> Result<(), RestoreError> {
+        if self.items.get_max().is_some_and(|last| *last >= item) {
+            return Err(malformed("items are not in ascending order"));
+        }
+        self.items.insert(item);
+        Ok(())
+    }
+}

@@ -1,0 +1,220 @@
+//! Items one after the other.
+
+use std::vec::Vec as Several;
+
+use smalti_consensus::RestoreError;
+
+use super::AnyChange;
+use super::kind::Kind;
+use super::map::Entries;
+use crate::caller::Caller;
+use crate::codec::{
+    Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, only, unknown,
+};
+use crate::command::Failure;
+use crate::history::Noted;
+use crate::value::{AnyValue, ValueType};
+use crate::{OutOfBounds, Reply, VecChange};
+
+/// The collector of changes.
+type Changes = Noted<AnyChange>;
+
+/// What a vec holds.
+#[derive(Clone)]
+pub struct Vec {
+    items: im::Vector<AnyValue>,
+    item: ValueType,
+}
+
+impl Vec {
+    pub fn new(item: ValueType) -> Self {
+        let items = im::Vector::new();
+        Self { items, item }
+    }
+
+    pub fn len(&self) -> usize {
+        self.items.len()
+    }
+
+    pub fn get(&self, index: usize) -> Option<&AnyValue> {
+        self.items.get(index)
+    }
+
+    pub fn iter(&self) -> Entries<'_, &AnyValue> {
+        Box::new(self.items.iter())
+    }
+
+    pub fn into_items(self) -> Entries<'static, AnyValue> {
+        Box::new(self.items.into_iter())
+    }
+
+    /// A place as it is counted in memory, where it is below `end`.
+    fn place(&self, index: u64, end: usize) -> Result<usize, OutOfBounds> {
+        let place = usize::try_from(index).ok().filter(|place| *place < end);
+        let len = self.len() as u64;
+        place.ok_or(OutOfBounds { index, len })
+    }
+
+    /// Puts items behind the last, and gives the place of the first of them.
+    fn extend(&mut self, items: impl IntoIterator<Item = AnyValue>, changes: &mut Changes) -> u64 {
+        let first = self.len() as u64;
+        for item in items {
+            let place = self.len() as u64;
+            changes.push(|| AnyChange::Vec(VecChange::Inserted(place, item.clone())));
+            self.items.push_back(item);
+        }
+        first
+    }
+
+    /// Keeps so many, and gives how many were removed.
+    fn truncate(&mut self, len: u64, changes: &mut Changes) -> u64 {
+        let before = self.len() as u64;
+        if len < before {
+            // It fits: it is below a length.
+            self.items.truncate(len as usize);
+            changes.push(|| AnyChange::Vec(VecChange::Truncated(len)));
+        }
+        before.saturating_sub(len)
+    }
+}
+
+impl PartialEq for Vec {
+    fn eq(&self, other: &Self) -> bool {
+        self.items == other.items
+    }
+}
+
+/// What can be done to a vec.
+pub enum VecOperation {
+    /// Puts an item behind the last.
+    PushBack(AnyValue),
+    /// Puts an item before the first.
+    PushFront(AnyValue),
+    /// Removes the last.
+    PopBack,
+    /// Removes the first.
+    PopFront,
+    /// Puts an item at a place; those from there on move up.
+    Insert(u64, AnyValue),
+    /// Removes the item at a place; those behind it move down.
+    Remove(u64),
+    /// Exchanges two items.
+    Swap(u64, u64),
+    /// Keeps so many, the first.
+    Truncate(u64),
+    /// Puts items behind the last.
+    Extend(Several<AnyValue>),
+    /// Removes all.
+    Clear,
+}
+
+impl Encode for VecOperation {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        match self {
+            Self::PushBack(item) => (0_u32, item).encode(to),
+            Self::PushFront(item) => (1_u32, item).encode(to),
+            Self::PopBack => 2_u32.encode(to),
+            Self::PopFront => 3_u32.encode(to),
+            Self::Insert(index, item) => (4_u32, index, item).encode(to),
+            Self::Remove(index) => (5_u32, index).encode(to),
+            Self::Swap(a, b) => (6_u32, a, b).encode(to),
+            Self::Truncate(len) => (7_u32, len).encode(to),
+            Self::Extend(items) => (8_u32, items).encode(to),
+            Self::Clear => 9_u32.encode(to),
+        }
+    }
+}
+
+impl Decode for VecOperation {
+    type Types = ValueType;
+
+    fn decode(from: &mut Decoder<'_>, item: ValueType, _depth: u32) -> Result<Self, Unreadable> {
+        Ok(match from.next()? {
+            0_u32 => Self::PushBack(only(from, item)?),
+            1 => Self::PushFront(only(from, item)?),
+            2 => Self::PopBack,
+            3 => Self::PopFront,
+            4 => Self::Insert(from.next()?, field(from, item)?),
+            5 => Self::Remove(from.next()?),
+            6 => Self::Swap(from.next()?, from.next()?),
+            7 => Self::Truncate(from.next()?),
+            8 => Self::Extend(only(from, item)?),
+            9 => Self::Clear,
+            _ => return Err(unknown()),
+        })
+    }
+}
+
+impl Kind for Vec {
+    type Operation = VecOperation;
+    type Item = AnyValue;
+
+    fn types(&self) -> (ValueType, ValueType) {
+        (self.item, self.item)
+    }
+
+    fn carry_out(
+        &mut self,
+        operation: VecOperation,
+        caller: &mut Caller,
+        changes: &mut Changes,
+    ) -> Result<Reply, Failure> {
+        let len = self.len();
+        let removed = |index| move || AnyChange::Vec(VecChange::Removed(index));
+        // Every place is checked before anything is changed: the structures below panic over one
+        // that is not there.
+        Ok(match operation {
+            VecOperation::PushBack(item) => caller.reply(&self.extend([item], changes)),
+            VecOperation::Extend(items) => caller.reply(&self.extend(items, changes)),
+            VecOperation::PushFront(item) => {
+                changes.push(|| AnyChange::Vec(VecChange::Inserted(0, item.clone())));
+                self.items.push_front(item);
+                caller.reply(&())
+            }
+            VecOperation::PopBack => {
+                let popped = self.items.pop_back();
+                if popped.is_some() {
+                    changes.push(removed(len as u64 - 1));
+                }
+                caller.reply(&popped)
+            }
+            VecOperation::PopFront => {
+                let popped = self.items.pop_front();
+                if popped.is_some() {
+                    changes.push(removed(0));
+                }
+                caller.reply(&popped)
+            }
+            VecOperation::Insert(index, item) => {
+                let place = self.place(index, len.saturating_add(1))?;
+                changes.push(|| AnyChange::Vec(VecChange::Inserted(index, item.clone())));
+                self.items.insert(place, item);
+                caller.reply(&())
+            }
+            VecOperation::Remove(index) => {
+                let place = self.place(index, len)?;
+                changes.push(removed(index));
+                caller.reply(&self.items.remove(place))
+            }
+            VecOperation::Swap(a, b) => {
+                let (place_a, place_b) = (self.place(a, len)?, self.place(b, len)?);
+                if place_a != place_b {
+                    changes.push(|| AnyChange::Vec(VecChange::Swapped(a, b)));
+                    self.items.swap(place_a, place_b);
+                }
+                caller.reply(&())
+            }
+            VecOperation::Truncate(len) => caller.reply(&self.truncate(len, changes)),
+            VecOperation::Clear => caller.reply(&self.truncate(0, changes)),
+        })
+    }
+
+    fn items(&self) -> impl Iterator<Item = impl Encode> {
+        self.items.iter()
+    }
+
+    fn put_item(&mut self, item: AnyValue) -> Result<(), RestoreError> {
+        self.items.push_back(item);
+        Ok(())
+    }
+}

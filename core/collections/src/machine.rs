@@ -1,0 +1,221 @@
+//! Applies commands to a collection.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smalti_consensus::{Index, RULES_RELEASE, RestoreError};
+
+use super::codec::{Encoder, Purpose};
+use super::collection::Collection;
+use super::command::{Command, Outcome};
+use super::contents::{AnyChange, By, Contents};
+use super::history::{History, Noted};
+use super::schemas::Schemas;
+use super::snapshot::{self, Frozen};
+use super::types::{SchemaConflict, Types};
+
+/// What is counted for a command beside its bytes.
+const COMMAND_OVERHEAD: usize = 128;
+
+/// A collection as one member has it.
+///
+/// The first command that is applied settles the types of keys and priorities: every later one with others is refused, by all members alike,
+/// since the log alone has decided. Values may be written by several types.
+///
+/// A member that has other keys, or whose types cannot read a value, notes the [conflict](Self::conflict), and must not take part any longer: its
+/// contents are not those of the others.
+pub struct Machine {
+    contents: Box<dyn Contents>,
+    /// Contents as they begin.
+    empty: fn() -> Box<dyn Contents>,
+    /// This build's element types.
+    types: Arc<Types>,
+    /// What the collection is written by.
+    schemas: Arc<Schemas>,
+    conflict: Option<SchemaConflict>,
+    history: History<AnyChange>,
+    /// The release of the rules by which commands are applied.
+    release: u16,
+}
+
+impl Machine {
+    /// One of a collection to which nothing was applied yet.
+    #[must_use]
+    pub fn new<C: Collection>() -> Self {
+        Self::of(C::empty, C::types())
+    }
+
+    /// One that begins with contents that are `empty`, of these element types.
+    fn of(empty: fn() -> Box<dyn Contents>, types: Types) -> Self {
+        Self {
+            contents: empty(),
+            empty,
+            types: Arc::new(types),
+            schemas: Arc::default(),
+            conflict: None,
+            history: History::new(),
+            release: RULES_RELEASE,
+        }
+    }
+
+    /// The element types of this build.
+    #[must_use]
+    pub const fn types(&self) -> &Arc<Types> {
+        &self.types
+    }
+
+    /// What the collection is written by.
+    #[must_use]
+    pub const fn schemas(&self) -> &Arc<Schemas> {
+        &self.schemas
+    }
+
+    /// Commands are applied by this release of the rules from now on. Default: the latest.
+    pub fn go_by(&mut self, release: u16) {
+        self.release = release;
+    }
+
+    /// The release of the rules by which the latest command was applied.
+    pub const fn release(&self) -> u16 {
+        self.release
+    }
+
+    /// The latest changes.
+    pub const fn history(&self) -> &History<AnyChange> {
+        &self.history
+    }
+
+    /// The present state is that of `index`: changes above it are told from now on, where the state was replaced.
+    pub fn begin_history(&mut self, index: Index) {
+        self.history.begin(index);
+    }
+
+    /// Why this member cannot have what the collection holds, if it cannot.
+    #[must_use]
+    pub const fn conflict(&self) -> Option<&SchemaConflict> {
+        self.conflict.as_ref()
+    }
+
+    /// Applies a command that is at `index`: all of it or nothing. Where there is a [conflict](Self::conflict) then, another thing may have come of it on
+    /// other members.
+    pub fn apply(&mut self, index: Index, command: &Command) -> Outcome {
+        // Something is missing here that others have applied. Nobody is told of what comes after it.
+        if self.conflict.is_some() {
+            return Outcome::Malformed;
+        }
+        if let Err(outcome) = self.admit(command) {
+            return outcome;
+        }
+        let Some(writer) = self.schemas.named(command.values) else {
+            return Outcome::UnknownSchema;
+        };
+        let by = By {
+            schemas: &self.schemas,
+            writer,
+            ours: self.types.fingerprints.values,
+            release: self.release,
+        };
+        let mut changes = Noted::new(AnyChange::weight);
+        let outcome = match self.contents.apply(command, by, &mut changes) {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                self.conflict = Some(SchemaConflict::Unreadable(error));
+                return Outcome::Malformed;
+            }
+        };
+        if matches!(outcome, Outcome::Applied(_)) {
+            let bytes = command.len() + COMMAND_OVERHEAD;
+            self.history.note(index, bytes, changes);
+        }
+        outcome
+    }
+
+    /// Sees to it that the collection is written by the schemas of a command.
+    ///
+    /// # Errors
+    /// What comes of the command where it cannot be.
+    fn admit(&mut self, command: &Command) -> Result<(), Outcome> {
+        let settled = self.schemas.keys().map(|keys| keys.fingerprint);
+        if settled == Some(command.keys) && self.schemas.named(command.values).is_some() {
+            return Ok(());
+        }
+        if settled.is_some_and(|settled| settled != command.keys) {
+            return Err(Outcome::OtherKeys);
+        }
+        let beside = command.beside.as_ref();
+        let introduction = beside.and_then(|it| it.introduction.as_ref());
+        let introduction = introduction.ok_or(Outcome::UnknownSchema)?;
+        let names = (command.keys, command.values);
+        let census = || self.census();
+        let schemas = self
+            .schemas
+            .with(introduction, names, &self.types, census)?;
+        self.conflict = keys_conflict(&schemas, &self.types);
+        self.schemas = Arc::new(schemas);
+        match self.conflict {
+            None => Ok(()),
+            Some(_) => Err(Outcome::OtherKeys),
+        }
+    }
+
+    /// The numbers of the schemas by which there are values.
+    fn census(&self) -> BTreeSet<u8> {
+        let mut encoder = Encoder::new(Purpose::Census {
+            ours: self.schemas.ours(),
+            found: BTreeSet::new(),
+        });
+        self.contents.each_item(&mut |item| {
+            // Nothing is written of elements, so nothing fails.
+            let _ = item.encode(&mut encoder);
+            encoder.bytes.clear();
+        });
+        match encoder.purpose {
+            Purpose::Census { found, .. } => found,
+            _ => BTreeSet::new(),
+        }
+    }
+
+    /// The present contents, unmoved by what is applied afterwards.
+    #[must_use]
+    pub fn freeze(&self) -> Frozen {
+        Frozen {
+            schemas: self.schemas.clone(),
+            contents: self.contents.copy(),
+        }
+    }
+
+    /// Whether this build can have the contents that [chunks](Frozen::chunks) hold.
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn can_restore(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        let (_, conflict) = snapshot::read(chunks, &mut *(self.empty)(), &self.types)?;
+        conflict.map_or(Ok(()), |conflict| Err(RestoreError(conflict.to_string())))
+    }
+
+    /// Puts the contents that [chunks](Frozen::chunks) hold in place of the present ones. Where these are none for this build's types there are no
+    /// contents then, and a [conflict](Self::conflict).
+    ///
+    /// # Errors
+    /// Where they hold none. Nothing was changed then.
+    pub fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        let mut contents = (self.empty)();
+        let (schemas, conflict) = snapshot::read(chunks, &mut *contents, &self.types)?;
+        if conflict.is_some() {
+            contents = (self.empty)();
+        }
+        self.contents = contents;
+        self.schemas = Arc::new(schemas);
+        self.conflict = conflict;
+        self.history.restart();
+        Ok(())
+    }
+}
+
+/// Why a collection with these schemas has other keys than this build, if it has.
+pub(super) fn keys_conflict(schemas: &Schemas, types: &Types) -> Option<SchemaConflict> {
+    let keys = schemas.keys()?;
+    let are_ours = keys.fingerprint == types.fingerprints.keys;
+    (!are_ours).then(|| types.keys_differ(&keys.schemas))
+}

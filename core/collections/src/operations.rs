@@ -1,0 +1,196 @@
+//! What a writer asks for, on its way to a command.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use smalti_base::schema::Schema;
+
+use super::codec::{Encode, Encoder, Purpose, Unwritable};
+use super::command::{Beside, Command, Judged, Unjudged};
+use super::schemas::{Schemas, Written};
+use super::types::{SchemaConflict, Types};
+
+/// What is in a `Batch`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Operations {
+    encoded: BytesMut,
+    count: u32,
+    /// Why one of them is missing.
+    error: Option<Unwritable>,
+    /// Where the values are.
+    values: Vec<Range<usize>>,
+    /// Where those are that exchanges expect.
+    expected: Vec<Range<usize>>,
+    /// What the values are written by; `None`: this build's own schema.
+    written: Option<Arc<Written>>,
+    /// Whether there are conditions among them.
+    are_conditional: bool,
+}
+
+impl Operations {
+    /// None yet, whose values are written as others have written them.
+    pub fn with_values(written: Option<Arc<Written>>) -> Self {
+        Self {
+            written,
+            ..Self::default()
+        }
+    }
+
+    /// Adds an operation, and gives its place.
+    pub fn push(&mut self, operation: &dyn Encode) -> u32 {
+        let (len, values, expected) = (self.encoded.len(), self.values.len(), self.expected.len());
+        let mut encoder = Encoder {
+            bytes: std::mem::take(&mut self.encoded),
+            purpose: Purpose::Operation {
+                written: self.written.take(),
+                values: std::mem::take(&mut self.values),
+                expected: std::mem::take(&mut self.expected),
+            },
+        };
+        let encoded = operation.encode(&mut encoder);
+        self.encoded = encoder.bytes;
+        if let Purpose::Operation {
+            written,
+            values,
+            expected,
+        } = encoder.purpose
+        {
+            (self.written, self.values, self.expected) = (written, values, expected);
+        }
+        if let Err(error) = encoded {
+            self.encoded.truncate(len);
+            self.values.truncate(values);
+            self.expected.truncate(expected);
+            self.error.get_or_insert(error);
+        }
+        let place = self.count;
+        self.count = self.count.saturating_add(1);
+        place
+    }
+
+    /// Adds a condition: an operation of the [release](smalti_consensus::CONDITIONS_SINCE) that has them.
+    pub fn push_condition(&mut self, condition: &dyn Encode) {
+        self.push(condition);
+        self.are_conditional = true;
+    }
+
+    /// How many there are.
+    pub const fn count(&self) -> u32 {
+        self.count
+    }
+
+    /// How many bytes they take.
+    pub fn encoded_len(&self) -> usize {
+        self.encoded.len()
+    }
+
+    /// Why one of the operations could not be encoded, if that is so.
+    pub const fn error(&self) -> Option<&Unwritable> {
+        self.error.as_ref()
+    }
+
+    /// Asks for all that could be encoded.
+    pub fn into_request(self) -> Request {
+        Request {
+            operations: self.encoded.freeze(),
+            count: self.count,
+            values: self.values,
+            expected: self.expected,
+            written: self.written,
+            are_conditional: self.are_conditional,
+            judged: Vec::new(),
+        }
+    }
+}
+
+/// Operations that are asked for, until they are applied or refused.
+#[derive(Clone, Debug)]
+pub struct Request {
+    operations: Bytes,
+    count: u32,
+    values: Vec<Range<usize>>,
+    expected: Vec<Range<usize>>,
+    written: Option<Arc<Written>>,
+    are_conditional: bool,
+    judged: Vec<Judged>,
+}
+
+impl Request {
+    /// The command for a collection that has these schemas, as far as this node knows, from a build with these types.
+    ///
+    /// # Errors
+    /// Where these are no types for the collection.
+    pub fn command(&self, types: &Types, schemas: &Schemas) -> Result<Command, SchemaConflict> {
+        let written = self.written.as_ref();
+        let values = written.map_or(types.fingerprints.values, |it| it.fingerprint);
+        let is_known = schemas.are_settled() && schemas.named(values).is_some();
+        let introduction = match is_known {
+            true => None,
+            false => Some(types.introduction(schemas, written.map(|it| &it.bytes))?),
+        };
+        let reader = written.map(|_| types.fingerprints.values);
+        let is_all_said = introduction.is_none() && reader.is_none() && self.judged.is_empty();
+        Ok(Command {
+            keys: types.fingerprints.keys,
+            values,
+            count: self.count,
+            operations: self.operations.clone(),
+            beside: (!is_all_said).then(|| {
+                Box::new(Beside {
+                    introduction,
+                    reader,
+                    judged: self.judged.clone(),
+                })
+            }),
+        })
+    }
+
+    /// The values, and the schema that they are written in, unless that is none which can be described.
+    pub fn values<'a>(
+        &'a self,
+        types: &'a Types,
+    ) -> Option<(&'a Schema, impl Iterator<Item = &'a [u8]> + Clone)> {
+        let schema = match &self.written {
+            Some(written) => written.schema.as_ref()?,
+            None => types.values().schema,
+        };
+        let values = self.values.iter();
+        Some((schema, values.map(|at| &self.operations[at.clone()])))
+    }
+
+    /// Notes whether these are values that the operations expect: whether this build's type reads the same of them.
+    pub fn judge(&mut self, types: &Types, schemas: &Schemas, unjudged: &[Unjudged]) {
+        let judged = unjudged.iter().map(|it| {
+            let expected = self.expected.get(it.expected as usize);
+            let expected = expected.map(|place| &self.operations[place.clone()]);
+            let written = schemas.remembered(it.schema);
+            let schema = written.and_then(|written| written.schema.as_ref());
+            let read = schema.and_then(|schema| types.rewrite(&it.found, schema).ok());
+            Judged {
+                expected: it.expected,
+                found: Unjudged::digest(it.schema, &it.found),
+                is_expected: read.is_some() && read.as_deref() == expected,
+            }
+        });
+        self.judged.extend(judged);
+    }
+
+    /// Whether there are conditions among the operations.
+    pub const fn is_conditional(&self) -> bool {
+        self.are_conditional
+    }
+
+    /// The operations, to be asked for another time.
+    pub fn into_operations(self) -> Operations {
+        Operations {
+            encoded: self.operations.into(),
+            count: self.count,
+            error: None,
+            values: self.values,
+            expected: self.expected,
+            written: self.written,
+            are_conditional: self.are_conditional,
+        }
+    }
+}

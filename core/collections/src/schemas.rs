@@ -1,0 +1,354 @@
+//! The schemas that a collection is written by: a part of its state, equal on all members.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use smalti_base::schema::Schema;
+use smalti_base::wire::DecodeError;
+use smalti_consensus::RestoreError;
+
+use super::command::{Introduction, Outcome};
+use super::fingerprint::Fingerprint;
+use super::snapshot::malformed;
+use super::types::Types;
+
+/// So many schemas of values there are at most: as many as there are numbers.
+const VALUES_MAX: usize = 256;
+
+/// From so many on those go that no value is written by: a node that still writes by one introduces it again. Fewer stay, so that a few
+/// programs that take turns need not.
+const VALUES_KEPT: usize = 8;
+
+/// The schemas of values have so many bytes together at most.
+const VALUES_BYTES_MAX: usize = 4 << 20;
+
+/// The schemas of a collection.
+#[derive(Clone, Debug, Default)]
+pub struct Schemas {
+    /// Those of keys and priorities, once a command has settled them.
+    keys: Option<Keys>,
+    /// Those of values, the latest introduced last.
+    values: Vec<Arc<Written>>,
+    /// Those that went last. What was taken out of the collection may still be on its way to who has asked for it.
+    gone: Vec<Arc<Written>>,
+}
+
+/// The schemas of keys and priorities.
+#[derive(Clone, Debug)]
+pub(super) struct Keys {
+    pub(super) fingerprint: Fingerprint,
+    bytes: Vec<Bytes>,
+    pub(super) schemas: Vec<Option<Schema>>,
+}
+
+/// A schema that values are written by.
+#[derive(Debug)]
+pub struct Written {
+    pub(super) fingerprint: Fingerprint,
+    /// Stands for it in snapshots.
+    pub(super) number: u8,
+    /// As the first who has written by it has described it; nothing where that was too long.
+    pub(super) bytes: Bytes,
+    pub(super) schema: Option<Schema>,
+    /// Whether this build's values are written by it.
+    pub(super) is_ours: bool,
+}
+
+/// By which node it was described, and in which bytes, makes no difference.
+impl PartialEq for Written {
+    fn eq(&self, other: &Self) -> bool {
+        self.fingerprint == other.fingerprint
+    }
+}
+
+impl Eq for Written {}
+
+/// The schemas as snapshots have them.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Encoded {
+    keys: Option<(Fingerprint, Vec<Bytes>)>,
+    values: Vec<(u8, Fingerprint, Bytes)>,
+}
+
+impl Keys {
+    fn new(fingerprint: Fingerprint, bytes: Vec<Bytes>) -> Result<Self, DecodeError> {
+        let schemas: Vec<_> = bytes.iter().map(read).collect::<Result<_, _>>()?;
+        let are_known: Option<Vec<&Schema>> = schemas.iter().map(Option::as_ref).collect();
+        match are_known {
+            Some(all) if Fingerprint::of_all(all.iter().copied()) != fingerprint => Err(another()),
+            _ => Ok(Self {
+                fingerprint,
+                bytes,
+                schemas,
+            }),
+        }
+    }
+}
+
+impl Written {
+    fn new(
+        fingerprint: Fingerprint,
+        number: u8,
+        bytes: Bytes,
+        ours: &Types,
+    ) -> Result<Self, DecodeError> {
+        let schema = read(&bytes)?;
+        if schema
+            .as_ref()
+            .is_some_and(|it| Fingerprint::of(it) != fingerprint)
+        {
+            return Err(another());
+        }
+        Ok(Self {
+            fingerprint,
+            number,
+            bytes,
+            schema,
+            is_ours: fingerprint == ours.fingerprints.values,
+        })
+    }
+}
+
+/// The schema that is described; `None` where it was too long to be.
+fn read(bytes: &Bytes) -> Result<Option<Schema>, DecodeError> {
+    match bytes.is_empty() {
+        true => Ok(None),
+        false => Schema::from_bytes(bytes).map(Some),
+    }
+}
+
+/// The schema is another one than was named.
+const fn another() -> DecodeError {
+    DecodeError::Malformed(postcard::Error::SerdeDeCustom)
+}
+
+impl Schemas {
+    /// Those of keys and priorities, once a command has settled them.
+    pub(super) const fn keys(&self) -> Option<&Keys> {
+        self.keys.as_ref()
+    }
+
+    /// Those of values.
+    pub fn values(&self) -> impl Iterator<Item = &Arc<Written>> {
+        self.values.iter()
+    }
+
+    /// Those by which this build's values are not written, as far as they can be described.
+    pub fn of_others(&self) -> impl Iterator<Item = &Schema> + Clone {
+        let others = self.values.iter().filter(|it| !it.is_ours);
+        others.filter_map(|it| it.schema.as_ref())
+    }
+
+    /// Whether the keys are settled.
+    #[must_use]
+    pub const fn are_settled(&self) -> bool {
+        self.keys.is_some()
+    }
+
+    /// The one of values that is so named.
+    pub(super) fn named(&self, fingerprint: Fingerprint) -> Option<&Arc<Written>> {
+        let mut latest_first = self.values.iter().rev();
+        latest_first.find(|it| it.fingerprint == fingerprint)
+    }
+
+    /// The same, also where it has just gone.
+    pub(super) fn remembered(&self, fingerprint: Fingerprint) -> Option<&Arc<Written>> {
+        let gone = || self.gone.iter().find(|it| it.fingerprint == fingerprint);
+        self.named(fingerprint).or_else(gone)
+    }
+
+    pub(super) fn numbered(&self, number: u8) -> Option<&Arc<Written>> {
+        self.values.iter().find(|it| it.number == number)
+    }
+
+    /// The number of the one by which this build's values are written.
+    pub(super) fn ours(&self) -> Option<u8> {
+        self.values.iter().find(|it| it.is_ours).map(|it| it.number)
+    }
+
+    /// The schemas with those that a command introduces. All members come to the same, whatever their own types are; `are_used` tells by which
+    /// numbers there are values.
+    ///
+    /// # Errors
+    /// What comes of the command then.
+    pub(super) fn with(
+        &self,
+        introduction: &Introduction,
+        (keys, values): (Fingerprint, Fingerprint),
+        ours: &Types,
+        are_used: impl FnOnce() -> BTreeSet<u8>,
+    ) -> Result<Self, Outcome> {
+        let mut schemas = self.clone();
+        let settled = match &self.keys {
+            Some(settled) => settled.fingerprint,
+            None => {
+                let described = Keys::new(keys, introduction.keys.clone());
+                schemas.keys = Some(described.map_err(|_| Outcome::Malformed)?);
+                keys
+            }
+        };
+        if settled != keys {
+            return Err(Outcome::OtherKeys);
+        }
+        if self.named(values).is_some() {
+            return Ok(schemas);
+        }
+        // A node that writes values of a new type can read something of all others. A program that has taken the wrong id learns it here, before
+        // it has written anything that the others would have to stop for.
+        let known = &introduction.known[..introduction.known.len().min(VALUES_MAX)];
+        if !self.values.iter().all(|it| known.contains(&it.fingerprint)) {
+            return Err(Outcome::UnknownSchema);
+        }
+        if schemas.values.len() >= VALUES_KEPT {
+            schemas.drop_unused(&are_used());
+        }
+        let bytes: usize = schemas.values.iter().map(|it| it.bytes.len()).sum();
+        let number = (0..=u8::MAX).find(|number| schemas.numbered(*number).is_none());
+        let Some(number) = number.filter(|_| bytes + introduction.values.len() <= VALUES_BYTES_MAX)
+        else {
+            return Err(Outcome::TooManySchemas);
+        };
+        let written = Written::new(values, number, introduction.values.clone(), ours);
+        let written = written.map_err(|_| Outcome::Malformed)?;
+        schemas.values.push(Arc::new(written));
+        Ok(schemas)
+    }
+
+    /// Drops those that no value is written by, the oldest first, until few enough are left.
+    fn drop_unused(&mut self, are_used: &BTreeSet<u8>) {
+        self.gone.clear();
+        let mut too_many = self.values.len() + 1 - VALUES_KEPT;
+        for written in std::mem::take(&mut self.values) {
+            if too_many > 0 && !are_used.contains(&written.number) {
+                too_many -= 1;
+                self.gone.push(written);
+            } else {
+                self.values.push(written);
+            }
+        }
+    }
+
+    /// The schemas for a snapshot.
+    pub(super) fn encoded(&self) -> Encoded {
+        let keys = self.keys.as_ref();
+        let values = self.values.iter();
+        Encoded {
+            keys: keys.map(|keys| (keys.fingerprint, keys.bytes.clone())),
+            values: values
+                .map(|it| (it.number, it.fingerprint, it.bytes.clone()))
+                .collect(),
+        }
+    }
+
+    /// The schemas of a snapshot.
+    ///
+    /// # Errors
+    /// Where these are none.
+    pub(super) fn decoded(encoded: Encoded, ours: &Types) -> Result<Self, RestoreError> {
+        let keys = encoded.keys.map(|(name, bytes)| Keys::new(name, bytes));
+        let mut schemas = Self {
+            keys: keys.transpose().map_err(|error| malformed(&error))?,
+            ..Self::default()
+        };
+        for (number, fingerprint, bytes) in encoded.values {
+            if schemas.numbered(number).is_some() || schemas.named(fingerprint).is_some() {
+                return Err(malformed("it has a schema twice"));
+            }
+            let written = Written::new(fingerprint, number, bytes, ours);
+            let written = written.map_err(|error| malformed(&error))?;
+            schemas.values.push(Arc::new(written));
+        }
+        Ok(schemas)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The schema of `[u8; len]`, described.
+    fn described(len: u8) -> Bytes {
+        let bytes = smalti_base::wire::encode(&(6_u8, u32::from(len), 1_u8, 6_u8, 0_u8)).unwrap();
+        let schema = Schema::from_bytes(&bytes).unwrap();
+        if len == 3 {
+            assert_eq!(&schema, Schema::of::<[u8; 3]>());
+        }
+        bytes.into()
+    }
+
+    fn named(len: u8) -> Fingerprint {
+        Fingerprint::of(&Schema::from_bytes(&described(len)).unwrap())
+    }
+
+    /// Introduces `[u8; len]` where there are values by the schemas of these numbers.
+    fn introduce(
+        schemas: &Schemas,
+        len: u8,
+        used: impl IntoIterator<Item = u8>,
+    ) -> Result<Schemas, Outcome> {
+        let types = Types::new::<u8>(Vec::new());
+        let introduction = Introduction {
+            keys: Vec::new(),
+            values: described(len),
+            known: schemas.values().map(|it| it.fingerprint).collect(),
+        };
+        let names = (types.fingerprints.keys, named(len));
+        schemas.with(&introduction, names, &types, || used.into_iter().collect())
+    }
+
+    fn all(schemas: &Schemas) -> Vec<(u8, Fingerprint)> {
+        let values = schemas.values();
+        values.map(|it| (it.number, it.fingerprint)).collect()
+    }
+
+    #[test]
+    fn schemas_without_values_go_where_there_are_many() {
+        let mut schemas = Schemas::default();
+        for len in 0..8 {
+            schemas = introduce(&schemas, len, []).unwrap();
+        }
+        assert_eq!(schemas.values().count(), 8, "a few stay");
+        let next = introduce(&schemas, 8, [0, 2]).unwrap();
+        let expected = [0, 2, 3, 4, 5, 6, 7].map(|number| (number, named(number)));
+        let expected = [&expected[..], &[(1, named(8))]].concat();
+        assert_eq!(
+            all(&next),
+            expected,
+            "the oldest goes, and leaves its number"
+        );
+        assert!(next.named(named(1)).is_none() && next.remembered(named(1)).is_some());
+        // Its writers introduce it again.
+        let again = introduce(&next, 1, 0..=7).unwrap();
+        assert_eq!(all(&again).last(), Some(&(8, named(1))));
+    }
+
+    #[test]
+    fn there_are_no_more_schemas_than_numbers() {
+        let mut schemas = Schemas::default();
+        for len in 0..=u8::MAX {
+            schemas = introduce(&schemas, len, 0..=u8::MAX).unwrap();
+        }
+        let types = Types::new::<u8>(Vec::new());
+        let one_more = types.introduction(&Schemas::default(), None).unwrap();
+        let one_more = Introduction {
+            known: schemas.values().map(|it| it.fingerprint).collect(),
+            ..one_more
+        };
+        let names = (types.fingerprints.keys, types.fingerprints.values);
+        let introduce = |used: BTreeSet<u8>| schemas.with(&one_more, names, &types, || used);
+        let refused = introduce((0..=u8::MAX).collect());
+        assert_eq!(refused.err(), Some(Outcome::TooManySchemas));
+        assert_eq!(introduce(BTreeSet::from([7])).unwrap().values().count(), 8);
+    }
+
+    #[test]
+    fn a_schema_that_is_not_what_it_is_called_is_refused() {
+        let types = Types::new::<u8>(Vec::new());
+        let introduction = types.introduction(&Schemas::default(), None).unwrap();
+        let names = (types.fingerprints.keys, named(3));
+        let refused = Schemas::default().with(&introduction, names, &types, BTreeSet::new);
+        assert_eq!(refused.err(), Some(Outcome::Malformed));
+    }
+}

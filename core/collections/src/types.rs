@@ -1,0 +1,159 @@
+//! The element types of this build.
+
+use bytes::{Bytes, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::schema::{Difference, Fit, ReadError, Schema, TypeInfo};
+use smalti_base::{schema, wire};
+
+use super::collection::Value;
+use super::command::Introduction;
+use super::fingerprint::Fingerprint;
+use super::schemas::Schemas;
+
+/// The element types of a collection, as this build has them.
+#[derive(Clone)]
+pub struct Types {
+    /// Those of keys and priorities, and what they are called.
+    keys: Vec<(&'static str, &'static Schema)>,
+    values: TypeInfo,
+    fit: fn(&Schema) -> Fit,
+    rewrite: fn(&[u8], &Schema) -> Result<BytesMut, ReadError>,
+    pub(super) fingerprints: Fingerprints,
+}
+
+/// What a command says of the types of who has written it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fingerprints {
+    /// All keys and priorities together.
+    pub(super) keys: Fingerprint,
+    pub(super) values: Fingerprint,
+}
+
+/// This build's element types cannot be those of the collection. The node takes no part in it any more, and the others go on.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SchemaConflict {
+    /// The keys, priorities or items of a set are of another type. These must be the same on all nodes, since their order decides where they lie.
+    #[error(
+        "the collection has other keys than this node, {0}: use the type that it was created with, or another id"
+    )]
+    Keys(Difference),
+    /// It holds a value, or a key, that this build's type cannot read; or values are written to it of which this build's type could read
+    /// none.
+    #[error(
+        "this node cannot read what the collection holds, {0}: run a program whose type can, or use another id"
+    )]
+    Unreadable(ReadError),
+}
+
+impl Types {
+    /// Values of type `V`, beside keys of these types.
+    pub fn new<V: Value>(keys: Vec<(&'static str, &'static Schema)>) -> Self {
+        let values = TypeInfo::of::<V>();
+        let fingerprints = Fingerprints {
+            keys: Fingerprint::of_all(keys.iter().map(|(_, schema)| *schema)),
+            values: Fingerprint::of(values.schema),
+        };
+        Self {
+            keys,
+            values,
+            fit: schema::fit::<V>,
+            rewrite: rewrite::<V>,
+            fingerprints,
+        }
+    }
+
+    /// That of values.
+    pub const fn values(&self) -> TypeInfo {
+        self.values
+    }
+
+    /// Why keys of these schemas are no keys of this build's.
+    pub(super) fn keys_differ(&self, theirs: &[Option<Schema>]) -> SchemaConflict {
+        let mut pairs = self.keys.iter().zip(theirs);
+        let difference = pairs.find_map(|((what, ours), theirs)| match theirs {
+            Some(theirs) if theirs.digest() == ours.digest() => None,
+            Some(theirs) => Some(schema::difference(theirs, ours, what)),
+            None => Some(undescribed(what, ours)),
+        });
+        SchemaConflict::Keys(difference.unwrap_or_else(|| Difference {
+            path: "key".to_owned(),
+            there: format!("{} types", theirs.len()),
+            here: format!("{}", self.keys.len()),
+        }))
+    }
+
+    /// What a command says that introduces this build's types, with values by the schema `values`, to a collection that has these.
+    ///
+    /// # Errors
+    /// Where the collection is written by types of which this build's can read nothing. One that wrote to it all the same would stop all others.
+    pub(super) fn introduction(
+        &self,
+        schemas: &Schemas,
+        values: Option<&Bytes>,
+    ) -> Result<Introduction, SchemaConflict> {
+        for theirs in schemas.values() {
+            let fit = match &theirs.schema {
+                _ if theirs.fingerprint == self.fingerprints.values => continue,
+                Some(schema) => (self.fit)(schema),
+                None => Fit {
+                    is_readable: false,
+                    differences: vec![undescribed("value", self.values.schema)],
+                },
+            };
+            let difference = fit.differences.into_iter().next();
+            if let (false, Some(difference)) = (fit.is_readable, difference) {
+                let error = ReadError::Differs(difference);
+                return Err(SchemaConflict::Unreadable(error));
+            }
+        }
+        Ok(Introduction {
+            keys: self
+                .keys
+                .iter()
+                .map(|(_, schema)| described(schema))
+                .collect(),
+            values: values
+                .cloned()
+                .unwrap_or_else(|| described(self.values.schema)),
+            known: schemas.values().map(|it| it.fingerprint).collect(),
+        })
+    }
+
+    /// The value that `written` is by another schema, as this build's type writes it.
+    ///
+    /// # Errors
+    /// Where this build's type cannot read it.
+    pub(super) fn rewrite(&self, written: &[u8], by: &Schema) -> Result<BytesMut, ReadError> {
+        (self.rewrite)(written, by)
+    }
+}
+
+fn rewrite<V: Serialize + DeserializeOwned>(
+    written: &[u8],
+    by: &Schema,
+) -> Result<BytesMut, ReadError> {
+    let value: V = schema::decode_as(written, by)?;
+    let mut rewritten = BytesMut::new();
+    match wire::encode_into(&value, &mut rewritten) {
+        Ok(()) => Ok(rewritten),
+        Err(error) => Err(ReadError::Refused {
+            path: by.name().unwrap_or("value").to_owned(),
+            reason: error.to_string(),
+        }),
+    }
+}
+
+/// A schema as commands and snapshots have it; nothing where it is too long.
+fn described(schema: &Schema) -> Bytes {
+    schema.to_bytes().unwrap_or_default().into()
+}
+
+fn undescribed(what: &str, ours: &Schema) -> Difference {
+    Difference {
+        path: ours.name().unwrap_or(what).to_owned(),
+        there: "a type that cannot be described".to_owned(),
+        here: "another one".to_owned(),
+    }
+}

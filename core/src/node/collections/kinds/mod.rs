@@ -1,0 +1,20 @@
+//! Typed views of a collection's contents, and typed batches of operations.
+
+mod batch;
+mod cell;
+mod map;
+mod once;
+mod queue;
+mod set;
+#[cfg(test)]
+mod tests;
+mod typed;
+mod vec;
+
+pub use self::batch::{Batch, Results, Ticket};
+pub use self::cell::Cell;
+pub use self::map::Map;
+pub use self::once::Once;
+pub use self::queue::PriorityQueue;
+pub use self::set::Set;
+pub use self::vec::Vec;
