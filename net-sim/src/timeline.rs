@@ -161,8 +161,8 @@ mod tests {
     #[test]
     fn each_line_is_in_the_column_of_its_host() {
         let lines: Vec<Line> = [
-            "1.500\tbob\t DEBUG smalti_core::node::groups::worker: this node leads the group term=1\n",
-            "1.600\tbob\t DEBUG smalti_core::node::groups::switchboard: bonded\n",
+            "1.500\tbob\t DEBUG smalti_core::groups::worker: this node leads the group term=1\n",
+            "1.600\tbob\t DEBUG smalti_core::groups::switchboard: bonded\n",
             "2.000\t\t INFO smalti_sim::cluster::running: fault: partition ann | bob\n",
             "2.100\tann\t WARN bank: <b> \"is gone\"\n",
         ]

@@ -9,7 +9,7 @@
 //!
 //! ```
 //! use smalti_base::Machine;
-//! use smalti_base::time::{Duration, Instant};
+//! use smalti_core::time::{Duration, Instant};
 //! use smalti_sim::NodeIndex;
 //! use smalti_sim::bare::{Context, Datagrams, Environment, World};
 //! use smalti_sim::time::SimTime;

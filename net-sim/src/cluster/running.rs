@@ -8,7 +8,6 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use smalti_core::network::Backend;
-use smalti_core::runtime::Runtime;
 use tracing::subscriber::NoSubscriber;
 
 use super::agreement::{Agreement, Difference};

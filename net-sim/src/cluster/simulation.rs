@@ -12,7 +12,6 @@ use std::time::Duration;
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_core::discovery::PeerAddr;
 use smalti_core::network::{Backend, Error as NetworkError};
-use smalti_core::runtime::Runtime;
 use smalti_core::{Network, NetworkBuilder};
 
 use super::control::Control;

@@ -20,7 +20,7 @@ use crate::time::{EPOCH, NodeClock, SimTime};
 /// use smalti_core::collections::{CollectionConfig, Map, Writer};
 /// use smalti_core::groups::Storage;
 /// use smalti_core::{Network, NetworkBuilder};
-/// use smalti_base::unique_id;
+/// use smalti_core::unique_id;
 /// use smalti_sim::{Simulation, check};
 ///
 /// async fn open(network: &Network) -> Result<Writer<Map<u32, u32>>, Box<dyn std::error::Error + Send + Sync>> {

@@ -17,7 +17,7 @@ use crate::history::{ClientId, History};
 /// ```
 /// use smalti_core::Network;
 /// use smalti_core::collections::Map;
-/// use smalti_base::unique_id;
+/// use smalti_core::unique_id;
 /// use smalti_sim::{AppResult, Simulation, linearizability::Calls};
 ///
 /// #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,7 +9,6 @@ use smalti_core::NetworkBuilder;
 use smalti_core::discovery::BootstrapPeer;
 use smalti_core::groups::Waiting;
 use smalti_core::network::Backend;
-use smalti_core::runtime::Runtime;
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 

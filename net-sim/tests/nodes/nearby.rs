@@ -10,7 +10,6 @@ use smalti_base::unique_id;
 use smalti_core::collections::Map;
 use smalti_core::discovery::BootstrapPeer;
 use smalti_core::network::Backend;
-use smalti_core::runtime::Runtime;
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation, check};
 

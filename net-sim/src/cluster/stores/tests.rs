@@ -10,7 +10,7 @@ use smalti_base::time::Instant;
 use smalti_consensus::{HardState, Runs, Storage, StorageError, Term, Write};
 use smalti_core::NetworkBuilder;
 use smalti_core::network::{Backend, Error};
-use smalti_core::runtime::{Clock, Runtime, run_blocking};
+use smalti_core::runtime::{Clock, run_blocking};
 
 use crate::cluster::{AppResult, Cause, Control, Simulation, SimulationError};
 

@@ -14,7 +14,7 @@ use smalti_base::time::Instant;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
-    Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig, Runtime,
+    Clock, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
 };
 
 pub(super) use self::nodes::nodes;

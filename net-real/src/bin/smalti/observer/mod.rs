@@ -9,10 +9,11 @@ use futures_util::future::join_all;
 use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, PeerEntry};
 use smalti::groups::{Operation, OperationError};
 use smalti::network::{Inspection, LinkError};
-use smalti::runtime::{Alpn, Clock, DialError, EndpointConfig, Transport};
+use smalti::runtime::{Clock, DialError, EndpointConfig, Transport};
 use smalti::time::{Duration, Instant, WallTime};
 use smalti::transport::Tuning;
 use smalti::{GroupId, Network, PeerId, QuicRuntime, Random, SecretKey};
+use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[cfg(test)]

@@ -1,0 +1,120 @@
+//! The counts and durations that a node keeps of itself, for whoever looks at it from outside.
+//!
+//! Each node has its own metrics: several share a process. Code on hot paths counts by atomic additions alone; all else is read when
+//! somebody asks.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use smalti_base::id::{NetworkId, PeerId};
+use smalti_base::time::Duration;
+
+use crate::connections::Connections;
+use crate::discovery::Discovery;
+use crate::functions::Functions;
+use crate::groups::Groups;
+pub use crate::groups::metrics::GroupMetrics;
+pub use crate::meters::{Direction, Durations, FunctionMetrics, Kept, Served, StreamMetrics};
+use crate::store::Store;
+use crate::streams::Streams;
+
+/// A node's metrics, to be [read](Self::read) at any moment. A clone is the same node's; none keeps the node alive.
+#[derive(Clone)]
+pub struct Metrics {
+    pub(crate) network: NetworkId,
+    pub(crate) discovery: Discovery,
+    pub(crate) streams: Streams,
+    pub(crate) groups: Groups,
+    pub(crate) functions: Functions,
+    pub(crate) connections: Connections,
+    /// `None` where there is no data directory.
+    pub(crate) store: Option<Store>,
+    pub(crate) served_at: Arc<OnceLock<SocketAddr>>,
+}
+
+/// The counts and durations of a node since its start, and how it stands at this moment.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Reading {
+    /// The network that the node is in.
+    pub network: NetworkId,
+    /// The node.
+    pub peer: PeerId,
+    /// The other nodes of the network, as far as this one knows.
+    pub peers: usize,
+    /// By how much this node's clock is behind those of most others, at least. Zero where it is less than [`max_time_drift`](crate::discovery::Config::max_time_drift).
+    pub clock_behind: Duration,
+    /// How often peers have broken a protocol.
+    pub violations: u64,
+    /// How long it took to write to disk, with the sync; `None` without a data directory.
+    pub disk_writes: Option<Durations>,
+    /// The streams that the node has produced or consumed.
+    pub streams: Vec<StreamMetrics>,
+    /// The groups that the node is in, those of collections among them.
+    pub groups: Vec<GroupMetrics>,
+    /// The functions that the node has served or called.
+    pub functions: Vec<FunctionMetrics>,
+}
+
+impl Metrics {
+    /// Where they are [served](crate::NetworkBuilder::with_prometheus_addr) over HTTP; `None` where they are not.
+    #[must_use]
+    pub fn served_at(&self) -> Option<SocketAddr> {
+        self.served_at.get().copied()
+    }
+
+    /// How often peers have broken a protocol.
+    pub(crate) fn violations(&self) -> u64 {
+        self.connections.violations() + self.groups.violations()
+    }
+
+    pub(crate) fn are_served_at(&self, address: SocketAddr) {
+        self.served_at.get_or_init(|| address);
+    }
+
+    /// Reads all. Takes a lock for a moment for each group, and none that a hot path waits for.
+    #[must_use]
+    pub fn read(&self) -> Reading {
+        Reading {
+            network: self.network,
+            peer: self.discovery.local_id(),
+            peers: self.discovery.catalog().peers().count(),
+            clock_behind: self.discovery.clock_behind(),
+            violations: self.violations(),
+            disk_writes: self.store.as_ref().map(Store::writes),
+            streams: self.streams.metrics(),
+            groups: self.groups.metrics(),
+            functions: self.functions.metrics(),
+        }
+    }
+}
+
+impl Reading {
+    /// Why the node is not ready to serve, if it is not: a group that it is in has lost its quorum, or has not caught up yet.
+    #[must_use]
+    pub fn not_ready(&self) -> Option<String> {
+        let reasons: Vec<String> = self.groups.iter().filter_map(not_ready).collect();
+        (!reasons.is_empty()).then(|| reasons.join("\n"))
+    }
+}
+
+fn not_ready(group: &GroupMetrics) -> Option<String> {
+    let GroupMetrics { name, status, .. } = group;
+    if let Some(why) = &status.stopped {
+        return Some(format!("group {name} has stopped on this node: {why}"));
+    }
+    if let Some(missing) = &status.stalled {
+        let missing: Vec<String> = missing.iter().map(|it| it.short().to_string()).collect();
+        return Some(match missing.is_empty() {
+            true => format!("group {name} has lost its quorum"),
+            false => format!(
+                "group {name} has lost its quorum: {} do not answer",
+                missing.join(", ")
+            ),
+        });
+    }
+    (!status.is_online).then(|| match status.leader {
+        Some(_) => format!("group {name} is catching up"),
+        None => format!("group {name} has no leader yet"),
+    })
+}

@@ -1,0 +1,328 @@
+//! Readers and writers.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use smalti_base::id::{PeerId, StoreId};
+use smalti_collections::{Collection, collection};
+use smalti_consensus::{RestoreError, Version};
+
+use super::changes::Changes;
+use super::error::{OpenError, WriteError};
+use super::generation_change::GenerationChange;
+use super::member::State;
+use super::opened::{Committed, Opened};
+use super::view::View;
+use super::when::When;
+use crate::collections::kinds::{Batch, Results, Ticket};
+use crate::groups::{
+    CommandError, Discarded, Executed, GroupEvent, GroupStatus, QueryError, Snapshot as _,
+};
+use crate::task::events::Events;
+
+/// What a write gives: the version that it made, and what the operation gave.
+pub type Written<C, R> = Result<Executed<R>, WriteError<C>>;
+
+/// The result of a conditional write: `Ok` inside where it was made, `Err` with what was there where not. Both have the version at which
+/// that was decided.
+pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteError<C>>;
+
+/// A collection on this node, to be read.
+///
+/// A reader has all of the collection and follows every write, but has no vote: readers cost writers nothing but their
+/// bandwidth. Reads see what this node has applied, at once and without asking anybody; [`strong`](Self::strong) sees all
+/// that was acknowledged anywhere.
+///
+/// A clone is the same reader. When the last clone is dropped the node leaves the collection.
+pub struct Reader<C: Collection> {
+    opened: Arc<Opened>,
+    collection: PhantomData<fn() -> C>,
+}
+
+/// A collection on this node, to be read and written. Reads are those of the [`Reader`] inside.
+///
+/// Writers vote: a majority of them, of five at most, must be up for anything to be written. Writes
+/// of one handle are made in the order that [`Group::execute`](crate::Group::execute) keeps, each
+/// exactly once, or fail by a [`WriteError`] that says whether it can have been made. Only where other versions of the element types have just come into the collection may
+/// a write be made after one that was begun later. A write that
+/// has returned is committed, and seen by reads on this node.
+///
+/// Each write is one entry for the group to agree on, so one of many elements is far cheaper than many of one; several
+/// operations go into one [`Batch`]. Writes that wait at the same time share what can be shared.
+pub struct Writer<C: Collection> {
+    reader: Reader<C>,
+}
+
+impl<C: Collection> Reader<C> {
+    /// A reader of a collection that was opened as this one.
+    pub(super) const fn new(opened: Arc<Opened>) -> Self {
+        Self {
+            opened,
+            collection: PhantomData,
+        }
+    }
+
+    /// The collection's id.
+    #[must_use]
+    pub fn id(&self) -> StoreId {
+        self.opened.id
+    }
+
+    /// The contents as this node has them now, which are never older than what [`strong`](Self::strong) has given here
+    /// before. O(1), beside waiting until writes that are being applied on this node have
+    /// been, where nobody has looked since those before them.
+    #[must_use]
+    pub fn view(&self) -> View<C> {
+        View::of(self.opened.view())
+    }
+
+    /// The version of the contents that this node has now. O(1).
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.opened.version()
+    }
+
+    /// The contents with all that was acknowledged anywhere before this began (linearizable). O(1) beside one round
+    /// trip at the leader, two elsewhere. Cancellation safe.
+    ///
+    /// # Errors
+    /// [`QueryError`], where no majority of the writers can be reached in time.
+    pub async fn strong(&self) -> Result<View<C>, QueryError> {
+        self.opened.strong().await.map(View::of)
+    }
+
+    /// Conditions to wait for.
+    #[must_use]
+    pub fn when(&self) -> When<C> {
+        When::new(&self.opened)
+    }
+
+    /// Waits until this node has caught up with the collection: until reads see all that was acknowledged anywhere before
+    /// this began. Takes a majority of the writers, and two round trips beside what there is to catch up with.
+    /// Cancellation safe.
+    ///
+    /// # Errors
+    /// Where that will never be: this node's types do not go with the collection's, or it has stopped on this node.
+    pub async fn online(&self) -> Result<(), OpenError> {
+        self.opened.online().await
+    }
+
+    /// The changes above `since`, one after the other; above the beginning where it is `None`.
+    ///
+    /// Each node keeps the latest 16,384 changes that it has applied, and no more than 16 MiB of them. Where changes that
+    /// are asked for are gone, or this node never had them because it was given a snapshot, or they lie in another
+    /// [generation](crate::groups::GroupEvent::Recovered) of the collection than what was told before, [`Lagged`](super::Lagged) brings
+    /// the whole contents in their place. O(log n) to find the first change, and for each to be told.
+    pub fn changes(&self, since: impl Into<Option<Version>>) -> Changes<C> {
+        Changes::new(self.opened.changes(since.into()))
+    }
+
+    /// Where this node stands in the collection's group.
+    #[must_use]
+    pub fn status(&self) -> GroupStatus {
+        self.opened.status()
+    }
+
+    /// What happens to the collection's group on this node from now on.
+    #[must_use]
+    pub fn events(&self) -> Events<GroupEvent> {
+        self.opened.events()
+    }
+
+    /// The contents that were discarded when a split brain ended. See [`GroupEvent::Discarded`]. O(n log n).
+    ///
+    /// # Errors
+    /// Where it is of another collection, or this node's types cannot read it.
+    pub fn given_up(&self, discarded: &Discarded) -> Result<C, RestoreError> {
+        collection(&discarded.state::<State>()?.chunks(usize::MAX))
+    }
+
+    /// The writers whose absence has cost the collection its quorum; `None` while it has one, as far as this node knows. Empty
+    /// where no node that is left knows who they are.
+    ///
+    /// The collection goes on when enough of them come back, and by itself where it is proved that they never will. Else
+    /// [`Writer::recover`] has it go on without them. [`When::quorum_lost`] waits for this.
+    #[must_use]
+    pub fn missing_writers(&self) -> Option<Arc<[PeerId]>> {
+        self.status().stalled
+    }
+
+    /// How this node has come from one generation of the collection to another, with the contents that were discarded: all changes
+    /// that were not taken yet, the oldest first.
+    ///
+    /// They wait for whoever looks for them; [`When::generation_changed`] tells that there are some. The latest four are kept: where
+    /// more have come meanwhile their numbers show a gap. All handles take from the same. Nothing is kept across a restart
+    /// of the node.
+    ///
+    /// ```
+    /// use smalti_core::collections::{Map, Writer};
+    ///
+    /// /// Writes again what was discarded and is missing, for as long as the node runs.
+    /// async fn merge(prices: &Writer<Map<String, u64>>) -> Result<(), Box<dyn std::error::Error>> {
+    ///     loop {
+    ///         let next = prices.when().generation_changed();
+    ///         for change in prices.take_generation_changes() {
+    ///             let Some(discarded) = change.discarded()? else {
+    ///                 continue;
+    ///             };
+    ///             for conflict in prices.reapply(discarded).await?.conflicts {
+    ///                 println!("{} stays at {}, not {}", conflict.key, conflict.present, conflict.discarded);
+    ///             }
+    ///         }
+    ///         if !next.await {
+    ///             return Ok(());
+    ///         }
+    ///     }
+    /// }
+    /// ```
+    #[must_use = "what was taken is not kept any more"]
+    pub fn take_generation_changes(&self) -> Vec<GenerationChange<C>> {
+        let changes = self.opened.take_generation_changes().into_iter();
+        changes.map(GenerationChange::new).collect()
+    }
+
+    /// Leaves the collection for good: what is stored of it on this node is removed. All handles are of no use from then
+    /// on. Takes as long as [`Group::leave`](crate::Group::leave). Cancellation safe.
+    pub async fn leave(&self) {
+        self.opened.leave().await;
+    }
+}
+
+impl<C: Collection> Writer<C> {
+    /// A writer of a collection that was opened as this one, to be written.
+    pub(super) const fn new(opened: Arc<Opened>) -> Self {
+        Self {
+            reader: Reader::new(opened),
+        }
+    }
+
+    /// The collection, to be written by those who know its operations.
+    pub(super) fn opened(&self) -> &Opened {
+        &self.reader.opened
+    }
+
+    /// A reader of the same collection on this node.
+    #[must_use]
+    pub fn reader(&self) -> Reader<C> {
+        self.reader.clone()
+    }
+
+    /// Waits until this node has caught up with the collection, as [`Reader::online`] says, and the collection is known to
+    /// have these keys. Cancellation safe.
+    ///
+    /// # Errors
+    /// Where that will never be: this node's types do not go with the collection's, or it has stopped on this node.
+    pub async fn online(&self) -> Result<(), OpenError> {
+        self.opened().online_to_write().await
+    }
+
+    /// Has a collection that has [lost its quorum](Reader::missing_writers) go on without the missing writers, from the best state
+    /// of the writers that this node is connected with.
+    ///
+    /// Acknowledged writes that only the missing writers have are lost. Where these are alive and a majority, they go on too:
+    /// the collection exists twice then, and when both sides meet the writes of one are discarded. So call it only when you know that
+    /// the missing writers do not come back.
+    ///
+    /// Returns at once; [`When::generation_changed`] tells when it has happened, on every node. Nothing comes of it while the
+    /// collection has its quorum. [`CollectionConfig::with_recover_after`](super::CollectionConfig::with_recover_after) does the
+    /// same by time.
+    ///
+    /// ```
+    /// use smalti_core::collections::{Map, Writer};
+    ///
+    /// async fn on_demand(prices: &Writer<Map<String, u64>>, are_gone: impl Fn(&[smalti_core::id::PeerId]) -> bool) {
+    ///     if prices.when().quorum_lost().await && prices.missing_writers().is_some_and(|missing| are_gone(&missing)) {
+    ///         prices.recover();
+    ///     }
+    /// }
+    /// ```
+    pub fn recover(&self) {
+        self.opened().recover();
+    }
+
+    /// A batch of operations, without any yet, for [`commit`](Self::commit).
+    #[must_use]
+    pub fn batch(&self) -> Batch<C> {
+        Batch::new()
+    }
+
+    /// Makes all operations of a batch as one: all or none, with nothing of others between, seen by nobody in part. Costs on
+    /// each member what its operations cost one by one, and one entry of the log.
+    ///
+    /// Where it is dropped before it ends, it may still be made. Waits as long as
+    /// [`Group::execute`](crate::Group::execute).
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    pub async fn commit(&self, batch: Batch<C>) -> Written<C, Results> {
+        let committed = self.opened().commit(batch.operations).await;
+        committed.map_err(WriteError::typed)
+    }
+}
+
+/// The result of the one operation that was committed, for which `ticket` stands.
+pub(super) fn only<C, R: DeserializeOwned>(
+    committed: Committed,
+    ticket: &Ticket<R>,
+) -> Written<C, R> {
+    let Executed { version, output } = committed.map_err(WriteError::typed)?;
+    let result = output.get(ticket);
+    let output = result.map_err(CommandError::Undecodable)?;
+    Ok(Executed { version, output })
+}
+
+/// The same where the operation may have found something else than it expects.
+pub(super) fn exchanged<C, R: DeserializeOwned, F: DeserializeOwned>(
+    committed: Committed,
+    ticket: &Ticket<Result<R, F>>,
+) -> Exchanged<C, R, F> {
+    let Executed { version, output } = only(committed, ticket)?;
+    Ok(match output {
+        Ok(output) => Ok(Executed { version, output }),
+        Err(output) => Err(Executed { version, output }),
+    })
+}
+
+impl<C: Collection> Deref for Writer<C> {
+    type Target = Reader<C>;
+
+    fn deref(&self) -> &Reader<C> {
+        &self.reader
+    }
+}
+
+impl<C: Collection> Clone for Reader<C> {
+    fn clone(&self) -> Self {
+        Self::new(self.opened.clone())
+    }
+}
+
+impl<C: Collection> Clone for Writer<C> {
+    fn clone(&self) -> Self {
+        Self {
+            reader: self.reader.clone(),
+        }
+    }
+}
+
+impl<C: Collection> fmt::Debug for Reader<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        show("Reader", self, f)
+    }
+}
+
+impl<C: Collection> fmt::Debug for Writer<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        show("Writer", self, f)
+    }
+}
+
+fn show<C: Collection>(name: &str, reader: &Reader<C>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    f.debug_struct(name)
+        .field("kind", &C::KIND)
+        .field("id", &reader.opened.id)
+        .finish_non_exhaustive()
+}

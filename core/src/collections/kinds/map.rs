@@ -1,0 +1,148 @@
+//! `Map`: values by key.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::ops::RangeBounds;
+use std::sync::Arc;
+
+use smalti_base::schema::Schema;
+use smalti_collections::collection::{Collection, Key, Value};
+use smalti_collections::contents::{AnyChange, Contents, Entries, Probe, beside, is_ordered};
+use smalti_collections::element::{AnyKey, TypeOf, mixed};
+use smalti_collections::types::Types;
+use smalti_collections::value::AnyValue;
+use smalti_collections::{MapChange, contents};
+
+use crate::collections::kinds::typed::Typed;
+
+/// A replicated map: one value for each key, in the order of the keys.
+///
+/// As a value this is what such a map holds at one moment. A clone costs nothing to speak of.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Map<K: Key, V: Value>(Typed<contents::Map, (K, V)>);
+
+impl<K: Key, V: Value> Map<K, V> {
+    /// How many keys there are. O(1).
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether there is none. O(1).
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Whether there is a value for `key`. O(log n).
+    #[must_use]
+    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
+        self.get(key).is_some()
+    }
+
+    /// The value for `key`. O(log n).
+    #[must_use]
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        self.0
+            .get(&Probe::new(&beside::<K, Q>(key)))
+            .map(AnyValue::get)
+    }
+
+    /// All keys with their values, by ascending key.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+        self.0.iter().map(entry)
+    }
+
+    /// The keys in `range` with their values, by ascending key; none where the range ends before it starts.
+    /// O(log n) to begin with.
+    pub fn range<R: RangeBounds<K>>(&self, range: R) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+        let entries = is_ordered(&range).then(|| {
+            let start = range.start_bound().map(beside::<K, K>);
+            let end = range.end_bound().map(beside::<K, K>);
+            let range = (start.as_ref().map(Probe::new), end.as_ref().map(Probe::new));
+            self.0.range(range)
+        });
+        entries.into_iter().flatten().map(entry)
+    }
+
+    /// The keys, ascending.
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
+        self.0.iter().map(|(key, _)| key.get())
+    }
+
+    /// All entries, with values as they were written.
+    pub fn into_any(self) -> impl Iterator<Item = (AnyKey, AnyValue)> {
+        self.0.into_contents().into_entries()
+    }
+
+    /// The values, by ascending key.
+    pub fn values(&self) -> impl Iterator<Item = &V> {
+        self.0.iter().map(|(_, value)| value.get())
+    }
+}
+
+/// An entry as what it is.
+fn entry<'a, K: Key, V: Value>((key, value): (&'a AnyKey, &'a AnyValue)) -> (&'a K, &'a V) {
+    (key.get(), value.get())
+}
+
+impl<K: Key + fmt::Debug, V: Value + fmt::Debug> fmt::Debug for Map<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+impl<K: Key, V: Value> Default for Map<K, V> {
+    fn default() -> Self {
+        Self::of(Self::empty().into())
+    }
+}
+
+impl<K: Key, V: Value> IntoIterator for Map<K, V> {
+    type Item = (K, V);
+    type IntoIter =
+        std::iter::Map<Entries<'static, (AnyKey, AnyValue)>, fn((AnyKey, AnyValue)) -> (K, V)>;
+
+    /// All keys with their values, by ascending key, cloned as they come where others hold them too.
+    fn into_iter(self) -> Self::IntoIter {
+        let entries = self.0.into_contents().into_entries();
+        entries.map(|(key, value)| (key.into_owned(), value.into_owned()))
+    }
+}
+
+impl<K: Key, V: Value> Collection for Map<K, V> {
+    const KIND: &'static str = "smalti map 2";
+    type Change = MapChange<K, V>;
+
+    fn types() -> Types {
+        Types::new::<V>(vec![("key", Schema::of::<K>())])
+    }
+
+    fn empty() -> Box<dyn Contents> {
+        let types = (TypeOf::key::<K>(0), TypeOf::value::<V>());
+        Box::new(contents::Map::new(types))
+    }
+
+    fn of(contents: Arc<dyn Contents>) -> Self {
+        Self(Typed::of(contents))
+    }
+
+    fn change(change: AnyChange) -> MapChange<K, V> {
+        let AnyChange::Map(change) = change else {
+            mixed();
+        };
+        match change {
+            MapChange::Inserted(key, value) => {
+                MapChange::Inserted(key.into_owned(), value.into_owned())
+            }
+            MapChange::Removed(key) => MapChange::Removed(key.into_owned()),
+            MapChange::Cleared => MapChange::Cleared,
+        }
+    }
+}

@@ -1,0 +1,788 @@
+//! Members and writers of several versions of a program, whose values have other types.
+
+use std::cmp::Ordering;
+use std::fmt::Debug;
+
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use serde::{Deserialize, Serialize};
+use smalti_base::schema::ReadError;
+use smalti_collections::{Machine as Any, Value};
+
+use super::*;
+use crate::collections::kinds::{
+    Batch, Cell, Map, Once, PriorityQueue, Results, Set, Vec as Items,
+};
+
+/// The first version.
+mod first {
+    use super::{Deserialize, Serialize};
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub(super) struct Order {
+        pub(super) count: u8,
+        pub(super) kind: Kind,
+    }
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub(super) enum Kind {
+        Market,
+        Limit(u16),
+    }
+}
+
+/// One that has a field more, longer numbers, and another order.
+mod second {
+    use super::{Deserialize, Serialize};
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub(super) struct Order {
+        pub(super) kind: Kind,
+        pub(super) note: Option<String>,
+        pub(super) count: u64,
+    }
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub(super) enum Kind {
+        Limit(u32),
+        Market,
+        Stop,
+    }
+}
+
+/// One that reads less, and never writes.
+mod third {
+    use super::{Deserialize, Serialize};
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub(super) struct Order {
+        #[serde(default)]
+        pub(super) priority: u8,
+        pub(super) count: i32,
+    }
+}
+
+/// A type of values, of which there are a few.
+trait Version: Value + Debug {
+    fn of(number: u8) -> Self;
+    /// What is common to all versions.
+    fn count(&self) -> u64;
+}
+
+impl Version for first::Order {
+    fn of(number: u8) -> Self {
+        let kind = match number % 2 {
+            0 => first::Kind::Market,
+            _ => first::Kind::Limit(300),
+        };
+        let count = number / 2;
+        Self { count, kind }
+    }
+
+    fn count(&self) -> u64 {
+        self.count.into()
+    }
+}
+
+impl Version for second::Order {
+    fn of(number: u8) -> Self {
+        let kind = match number % 2 {
+            0 => second::Kind::Market,
+            _ => second::Kind::Limit(300),
+        };
+        Self {
+            kind,
+            note: number.is_multiple_of(3).then(|| "soon".to_owned()),
+            count: u64::from(number / 2),
+        }
+    }
+
+    fn count(&self) -> u64 {
+        self.count
+    }
+}
+
+impl Version for third::Order {
+    fn of(_: u8) -> Self {
+        unreachable!("it never writes")
+    }
+
+    fn count(&self) -> u64 {
+        self.count as u64
+    }
+}
+
+/// Members that apply the same commands.
+struct Members {
+    all: Vec<Any>,
+    index: Index,
+}
+
+impl Members {
+    fn new(all: impl Into<Vec<Any>>) -> Self {
+        Self {
+            all: all.into(),
+            index: Index::ZERO,
+        }
+    }
+
+    /// Applies a command on all of them, which come to the same outcome.
+    fn apply(&mut self, command: &Command) -> Outcome {
+        self.index = self.index.next();
+        let outcomes = self.all.iter_mut().map(|it| it.apply(self.index, command));
+        let outcomes: Vec<Outcome> = outcomes.collect();
+        assert!(outcomes.iter().all(|it| *it == outcomes[0]), "{outcomes:?}");
+        assert!(self.all.iter().all(|it| it.conflict().is_none()));
+        outcomes[0].clone()
+    }
+
+    /// Commits a batch of the node that has the member at this place, as its writer does.
+    fn commit<C: Collection>(&mut self, at: usize, batch: Batch<C>) -> Result<Results, Outcome> {
+        assert_eq!(batch.operations.error(), None);
+        let mut request = batch.operations.into_request();
+        for _ in 0..5 {
+            let writer = &self.all[at];
+            let command = request.command(writer.types(), writer.schemas()).unwrap();
+            let outcome = self.apply(&command);
+            let writer = &self.all[at];
+            match outcome {
+                Outcome::UnknownSchema => {}
+                Outcome::Unjudged(unjudged) => {
+                    request.judge(writer.types(), writer.schemas(), &unjudged);
+                }
+                Outcome::Applied(replies) => {
+                    let replies = replies.into_iter();
+                    let read = replies.map(|it| it.read(writer.types(), writer.schemas()));
+                    return Ok(Results::new(read.collect::<Result<_, _>>().unwrap()));
+                }
+                other => return Err(other),
+            }
+        }
+        panic!("it goes round and round");
+    }
+
+    /// All would send the same of their state.
+    fn are_level(&self) {
+        for len in [0, 64, 1 << 20] {
+            let chunks: Vec<_> = self.all.iter().map(|it| it.freeze().chunks(len)).collect();
+            assert!(chunks.iter().all(|it| *it == chunks[0]), "{chunks:?}");
+        }
+    }
+
+    /// Gives one the state of another, and all that follows from it.
+    fn restore(&mut self, to: usize, from: usize, len: usize) {
+        let chunks = self.all[from].freeze().chunks(len);
+        self.all[to].restore(&chunks).unwrap();
+    }
+
+    fn seen<C: Collection>(&self, at: usize) -> C {
+        self.all[at].freeze().into_collection()
+    }
+}
+
+/// A number below `most`.
+fn draw(rng: &mut ChaCha8Rng, most: u8) -> u8 {
+    rng.random_range(0..most)
+}
+
+fn key(rng: &mut ChaCha8Rng) -> String {
+    draw(rng, 12).to_string()
+}
+
+/// Asks for something at random, by values of one version.
+type Ask<C> = fn(&mut Batch<C>, &mut ChaCha8Rng);
+
+/// What members of all versions see of a collection.
+type See<C, S> = fn(&C) -> S;
+
+fn ask_map<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rng) {
+    let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.7).then(|| V::of(draw(rng, 6)));
+    match draw(rng, 14) {
+        12.. => batch.require(key(rng), maybe(rng)),
+        0..5 => {
+            batch.insert(key(rng), V::of(draw(rng, 6)));
+        }
+        5 => {
+            batch.extend((0..3).map(|n| (n.to_string(), V::of(n))));
+        }
+        6..10 => {
+            batch.compare_exchange(key(rng), maybe(rng), maybe(rng));
+        }
+        10 => {
+            batch.remove(key(rng));
+        }
+        _ => {
+            batch.remove_many([key(rng), key(rng)]);
+        }
+    }
+}
+
+fn ask_queue<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &mut ChaCha8Rng) {
+    let (priority, value) = (draw(rng, 4), V::of(draw(rng, 6)));
+    match draw(rng, 14) {
+        0..4 => {
+            batch.insert(priority, key(rng), value);
+        }
+        4 => {
+            batch.insert_if_absent(priority, key(rng), value);
+        }
+        5 => {
+            batch.update_priority(key(rng), priority);
+        }
+        6 => {
+            batch.update_value(key(rng), value);
+        }
+        7..10 => {
+            let new = rng.random_bool(0.7).then(|| V::of(draw(rng, 6)));
+            batch.compare_exchange_value(key(rng), value, new);
+        }
+        10 => {
+            batch.remove(key(rng));
+        }
+        11 => {
+            batch.pop_min();
+        }
+        12 => {
+            batch.pop_max();
+        }
+        _ => {
+            batch.set_capacity(Some(8));
+        }
+    }
+}
+
+fn ask_vec<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
+    let (index, item) = (u64::from(draw(rng, 9)), V::of(draw(rng, 6)));
+    match draw(rng, 9) {
+        0..3 => {
+            batch.push_back(item);
+        }
+        3 => {
+            batch.push_front(item);
+        }
+        4 => {
+            batch.insert(index, item);
+        }
+        5 => {
+            batch.remove(index);
+        }
+        6 => {
+            batch.swap(index, 0);
+        }
+        7 => {
+            batch.pop_back();
+        }
+        _ => {
+            batch.extend([item, V::of(1)]);
+        }
+    }
+}
+
+fn ask_cell<V: Version>(batch: &mut Batch<Cell<V>>, rng: &mut ChaCha8Rng) {
+    let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.8).then(|| V::of(draw(rng, 3)));
+    match draw(rng, 3) {
+        0 => {
+            batch.write(V::of(draw(rng, 3)));
+        }
+        _ => {
+            batch.compare_exchange(maybe(rng), maybe(rng));
+        }
+    }
+}
+
+fn ask_once<V: Version>(batch: &mut Batch<Once<V>>, rng: &mut ChaCha8Rng) {
+    {
+        batch.write(V::of(draw(rng, 6)));
+    };
+}
+
+/// Has writers of two versions write at random, while members of three apply it; `counts` is what all of them see.
+fn check<A: Collection, B: Collection, C: Collection, S: PartialEq + Debug>(
+    seed: u64,
+    (ask_a, ask_b): (Ask<A>, Ask<B>),
+    counts: (See<A, S>, See<B, S>, See<C, S>),
+) {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let mut members = Members::new([Any::new::<A>(), Any::new::<B>(), Any::new::<C>()]);
+    for _ in 0..60 {
+        let operations = if rng.random_bool(0.7) {
+            1
+        } else {
+            draw(&mut rng, 5)
+        };
+        // That a place is not there is an outcome as any other.
+        let _ = if rng.random_bool(0.5) {
+            let mut batch = Batch::new();
+            (0..operations).for_each(|_| ask_a(&mut batch, &mut rng));
+            members.commit(0, batch)
+        } else {
+            let mut batch = Batch::new();
+            (0..operations).for_each(|_| ask_b(&mut batch, &mut rng));
+            members.commit(1, batch)
+        };
+        if rng.random_bool(0.1) {
+            let (to, from) = (draw(&mut rng, 3).into(), draw(&mut rng, 3).into());
+            members.restore(to, from, draw(&mut rng, 200).into());
+        }
+    }
+    members.are_level();
+    let seen = (counts.0)(&members.seen(0));
+    assert_eq!(seen, (counts.1)(&members.seen(1)));
+    assert_eq!(seen, (counts.2)(&members.seen(2)));
+}
+
+proptest! {
+    #[test]
+    fn members_of_all_versions_hold_the_same_map(seed: u64) {
+        fn counts<V: Version>(map: &Map<String, V>) -> Vec<(String, u64)> {
+            map.iter().map(|(key, value)| (key.clone(), value.count())).collect()
+        }
+        let ask = (ask_map::<first::Order> as Ask<_>, ask_map::<second::Order> as Ask<_>);
+        check(seed, ask, (counts, counts, counts::<third::Order>));
+    }
+
+    #[test]
+    fn members_of_all_versions_hold_the_same_queue(seed: u64) {
+        fn counts<V: Version>(queue: &PriorityQueue<u8, String, V>) -> Vec<(u8, String, u64)> {
+            let entries = queue.iter_asc();
+            entries.map(|(priority, key, value)| (*priority, key.clone(), value.count())).collect()
+        }
+        let ask = (ask_queue::<first::Order> as Ask<_>, ask_queue::<second::Order> as Ask<_>);
+        check(seed, ask, (counts, counts, counts::<third::Order>));
+    }
+
+    #[test]
+    fn members_of_all_versions_hold_the_same_vec(seed: u64) {
+        fn counts<V: Version>(items: &Items<V>) -> Vec<u64> {
+            items.iter().map(V::count).collect()
+        }
+        let ask = (ask_vec::<first::Order> as Ask<_>, ask_vec::<second::Order> as Ask<_>);
+        check(seed, ask, (counts, counts, counts::<third::Order>));
+    }
+
+    #[test]
+    fn members_of_all_versions_hold_the_same_value(seed: u64) {
+        fn of_cell<V: Version>(cell: &Cell<V>) -> Option<u64> {
+            cell.read().map(V::count)
+        }
+        let ask = (ask_cell::<first::Order> as Ask<_>, ask_cell::<second::Order> as Ask<_>);
+        check(seed, ask, (of_cell, of_cell, of_cell::<third::Order>));
+        fn of_once<V: Version>(once: &Once<V>) -> Option<u64> {
+            once.read().map(V::count)
+        }
+        let ask = (ask_once::<first::Order> as Ask<_>, ask_once::<second::Order> as Ask<_>);
+        check(seed, ask, (of_once, of_once, of_once::<third::Order>));
+    }
+
+    #[test]
+    fn members_of_all_versions_refuse_the_same_bytes(
+        numbers in prop::collection::vec(0..6_u8, 1..5),
+        changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
+    ) {
+        type Orders<V> = Map<String, V>;
+        let mut batch = Batch::<Orders<first::Order>>::new();
+        for number in numbers {
+            batch.insert(number.to_string(), Version::of(number));
+            batch.compare_exchange("1".to_owned(), None, Some(Version::of(number)));
+        }
+        let mut members = Members::new([Any::new::<Orders<first::Order>>(), Any::new::<Orders<second::Order>>()]);
+        let request = batch.operations.into_request();
+        let mut command = request.command(members.all[0].types(), &Schemas::default()).unwrap();
+        let mut operations = command.operations.to_vec();
+        for (at, byte) in changes {
+            let at = at.index(operations.len());
+            operations[at] = byte;
+        }
+        command.operations = operations.into();
+        members.apply(&command);
+        members.are_level();
+    }
+}
+
+type Orders<V> = Map<u8, V>;
+
+fn order(count: u64, note: Option<&str>) -> second::Order {
+    second::Order {
+        kind: second::Kind::Market,
+        note: note.map(str::to_owned),
+        count,
+    }
+}
+
+fn one<C: Collection, R>(ask: impl FnOnce(&mut Batch<C>) -> R) -> (Batch<C>, R) {
+    let mut batch = Batch::new();
+    let ticket = ask(&mut batch);
+    (batch, ticket)
+}
+
+#[test]
+fn who_knows_less_exchanges_what_it_sees() {
+    let kinds = [
+        Any::new::<Orders<first::Order>>(),
+        Any::new::<Orders<second::Order>>(),
+    ];
+    let mut members = Members::new(kinds);
+    let (insert, _) = one::<Orders<_>, _>(|it| it.insert(1, order(3, Some("soon"))));
+    members.commit::<Orders<second::Order>>(1, insert).unwrap();
+    let seen = |members: &Members| members.seen::<Orders<first::Order>>(0).get(&1).cloned();
+    let there = seen(&members).unwrap();
+    assert_eq!((there.count, &there.kind), (3, &first::Kind::Market));
+    let next = first::Order {
+        count: 4,
+        ..there.clone()
+    };
+    // What it expects is not there, and it is told what is, as its own type has it.
+    let (lose, ticket) = one::<Orders<_>, _>(|it| it.compare_exchange(1, Some(next.clone()), None));
+    let lost = members.commit::<Orders<first::Order>>(0, lose).unwrap();
+    assert_eq!(lost.get(&ticket), Ok(Err(Some(there.clone()))));
+    // The value has a note, of which it knows nothing; what it knows of it is what it expects.
+    let (win, ticket) =
+        one::<Orders<_>, _>(|it| it.compare_exchange(1, Some(there.clone()), Some(next.clone())));
+    let won = members.commit::<Orders<first::Order>>(0, win).unwrap();
+    assert_eq!(won.get(&ticket), Ok(Ok(Some(there))));
+    assert_eq!(seen(&members), Some(next));
+    members.are_level();
+}
+
+#[test]
+fn what_one_version_cannot_read_stops_it_alone() {
+    let mut members = [
+        Any::new::<Orders<first::Order>>(),
+        Any::new::<Orders<second::Order>>(),
+    ];
+    let commit = |members: &mut [Any; 2], value: second::Order| {
+        let (batch, _) = one::<Orders<second::Order>, _>(|it| it.insert(1, value));
+        let writer = &members[1];
+        let request = batch.operations.into_request();
+        let command = request.command(writer.types(), writer.schemas()).unwrap();
+        members.each_mut().map(|it| it.apply(Index(1), &command))
+    };
+    let read = commit(&mut members, order(1, None));
+    assert_eq!(read[0], read[1]);
+    let stop = second::Order {
+        kind: second::Kind::Stop,
+        ..order(2, None)
+    };
+    let [_, applied] = commit(&mut members, stop);
+    assert!(matches!(applied, Outcome::Applied(_)));
+    let [first, second] = &members;
+    let says = first.conflict().unwrap().to_string();
+    let place = "`Order.kind::Stop`: a variant there, unknown here";
+    assert!(says.contains(place), "{says}");
+    assert_eq!(second.conflict(), None);
+    // Nothing of it was applied there, and a snapshot tells the same.
+    let seen: Orders<first::Order> = first.freeze().into_collection();
+    assert_eq!(seen.get(&1).map(|it| it.count), Some(1));
+    let chunks = second.freeze().chunks(64);
+    let mut restored = Any::new::<Orders<first::Order>>();
+    restored.restore(&chunks).unwrap();
+    assert_eq!(restored.conflict(), first.conflict());
+    let discarded = smalti_collections::collection::<Orders<first::Order>>(&chunks);
+    assert!(discarded.unwrap_err().0.contains(place));
+}
+
+#[test]
+fn other_keys_are_refused_and_named() {
+    mod ours {
+        use super::{Deserialize, Serialize};
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub(super) struct Id {
+            pub(super) number: u32,
+        }
+    }
+    mod theirs {
+        use super::{Deserialize, Serialize};
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub(super) struct Id {
+            pub(super) number: String,
+        }
+    }
+    fn refused<A: Collection, B: Collection>(place: &str) {
+        let [ours, theirs] = [raw::<A>(0, &[]), raw::<B>(0, &[])];
+        let mut first = Any::new::<A>();
+        assert_eq!(first.apply(Index(1), &ours), Outcome::Applied(Vec::new()));
+        assert_eq!(first.apply(Index(2), &theirs), Outcome::OtherKeys);
+        assert_eq!(first.conflict(), None);
+        let mut second = Any::new::<B>();
+        second.apply(Index(1), &ours);
+        let says = second.conflict().unwrap().to_string();
+        assert!(says.contains(place), "{says}");
+        let mut restored = Any::new::<B>();
+        restored.restore(&first.freeze().chunks(1)).unwrap();
+        assert_eq!(restored.conflict(), second.conflict());
+    }
+    let place = "`Id.number`: u32 there, String here";
+    refused::<Map<ours::Id, u8>, Map<theirs::Id, u8>>(place);
+    refused::<Set<ours::Id>, Set<theirs::Id>>(place);
+    refused::<PriorityQueue<ours::Id, u8, u8>, PriorityQueue<theirs::Id, u8, u8>>(place);
+    refused::<PriorityQueue<u8, ours::Id, u8>, PriorityQueue<u8, theirs::Id, u8>>(place);
+    refused::<Map<u8, u8>, Map<u16, u8>>("`key`: u8 there, u16 here");
+}
+
+#[test]
+fn who_comes_with_quite_another_type_writes_nothing() {
+    let mut members = Members::new([Any::new::<Orders<first::Order>>()]);
+    let (insert, _) = one::<Orders<_>, _>(|it| it.insert(1, first::Order::of(1)));
+    members.commit::<Orders<first::Order>>(0, insert).unwrap();
+    let (wrong, _) = one::<Orders<String>, _>(|it| it.insert(1, "bread".to_owned()));
+    let (wrong, types) = (wrong.operations.into_request(), Orders::<String>::types());
+    // Whether it knows of the others yet or not.
+    let known = wrong.command(&types, members.all[0].schemas()).unwrap_err();
+    let says = known.to_string();
+    assert!(says.contains("`Order`: Order there, String here"), "{says}");
+    let unknown = wrong.command(&types, &Schemas::default()).unwrap();
+    assert_eq!(members.apply(&unknown), Outcome::UnknownSchema);
+}
+
+#[test]
+fn a_value_that_is_not_equal_to_itself_is_exchanged() {
+    let mut members = Members::new([Any::new::<Cell<f64>>(), Any::new::<Cell<f32>>()]);
+    let (write, _) = one::<Cell<_>, _>(|it| it.write(f64::NAN));
+    members.commit::<Cell<f64>>(0, write).unwrap();
+    let (exchange, ticket) = one::<Cell<_>, _>(|it| it.compare_exchange(Some(f64::NAN), Some(1.0)));
+    let exchanged = members.commit::<Cell<f64>>(0, exchange).unwrap();
+    assert!(exchanged.get(&ticket).unwrap().is_ok());
+    assert_eq!(members.seen::<Cell<f32>>(1).read(), Some(&1.0));
+}
+
+#[test]
+fn a_value_that_nests_as_deep_as_may_be_is_read_by_other_versions() {
+    /// The same, with a variant more.
+    mod grown {
+        use super::{Deserialize, Serialize};
+        #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+        pub(super) enum Tree {
+            Leaf,
+            Pair(Box<Tree>, u8),
+            Branches(Vec<Tree>),
+        }
+    }
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Tree {
+        Leaf,
+        Branches(Vec<Tree>),
+    }
+    let deep = (0..126).fold(Tree::Leaf, |inside, _| Tree::Branches(vec![inside]));
+    let mut members = Members::new([Any::new::<Cell<Tree>>(), Any::new::<Cell<grown::Tree>>()]);
+    let (write, _) = one::<Cell<_>, _>(|it| it.write(deep));
+    members.commit::<Cell<Tree>>(0, write).unwrap();
+    members.are_level();
+    members.restore(1, 0, 1);
+    members.are_level();
+}
+
+/// Values whose types have the same schema, and take other values.
+mod strict {
+    use super::{Deserialize, Serialize};
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(try_from = "String", into = "String")]
+    pub(super) struct Email(pub(super) String);
+
+    impl TryFrom<String> for Email {
+        type Error = &'static str;
+        fn try_from(text: String) -> Result<Self, &'static str> {
+            match text.is_empty() || text.contains('@') {
+                true => Ok(Self(text)),
+                false => Err("there is no @"),
+            }
+        }
+    }
+
+    impl From<Email> for String {
+        fn from(email: Email) -> Self {
+            email.0
+        }
+    }
+}
+
+#[test]
+fn who_takes_fewer_values_of_the_same_type_stops_and_no_other() {
+    let (write, _) = one::<Cell<String>, _>(|it| it.write("nobody".to_owned()));
+    let types = Cell::<String>::types();
+    let command = write
+        .operations
+        .into_request()
+        .command(&types, &Schemas::default());
+    let command = command.unwrap();
+    let mut strict = Any::new::<Cell<strict::Email>>();
+    strict.apply(Index(1), &command);
+    let refused = ReadError::Refused {
+        path: "value".to_owned(),
+        reason: "there is no @".to_owned(),
+    };
+    assert_eq!(
+        strict.conflict(),
+        Some(&SchemaConflict::Unreadable(refused))
+    );
+    // Its own writer sends no such value.
+    let (write, _) = one::<Cell<_>, _>(|it| it.write(strict::Email("nobody".to_owned())));
+    assert!(write.operations.error().is_some());
+    // What is no value for anybody changes nothing, here as there.
+    let malformed = Command {
+        operations: Bytes::from_static(&[0, 1, 2, 0xff, 0xff]),
+        ..command
+    };
+    let mut members = Members::new([
+        Any::new::<Cell<strict::Email>>(),
+        Any::new::<Cell<String>>(),
+    ]);
+    assert_eq!(members.apply(&malformed), Outcome::Malformed);
+}
+
+/// A price as people write it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct Price(f64);
+
+impl Eq for Price {}
+
+impl PartialOrd for Price {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Price {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.0.partial_cmp(&other.0).unwrap()
+    }
+}
+
+/// Keys of two kinds, each with an order, and without one together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Fruit {
+    Apple(u8),
+    Pear(u8),
+}
+
+impl PartialOrd for Fruit {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Fruit {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Apple(this), Self::Apple(other)) | (Self::Pear(this), Self::Pear(other)) => {
+                this.cmp(other)
+            }
+            _ => panic!("apples and pears"),
+        }
+    }
+}
+
+#[test]
+fn a_key_that_has_no_order_is_not_sent() {
+    type Queue = PriorityQueue<Price, u8, u8>;
+    let unordered = [
+        one::<Queue, _>(|it| {
+            it.insert(Price(f64::NAN), 1, 1);
+        })
+        .0,
+        one::<Queue, _>(|it| {
+            it.extend([(Price(1.0), 1, 1), (Price(f64::NAN), 2, 2)]);
+        })
+        .0,
+        one::<Queue, _>(|it| {
+            it.update_priority(1, Price(f64::NAN));
+        })
+        .0,
+        one::<Queue, _>(|it| {
+            it.remove_range(Price(f64::NAN)..);
+        })
+        .0,
+    ];
+    for batch in unordered {
+        let error = batch.operations.error();
+        assert_eq!(error, Some(&smalti_collections::Unwritable::Unordered));
+    }
+    let (batch, _) = one::<Queue, _>(|it| it.insert(Price(1.0), 1, 1));
+    assert_eq!(batch.operations.error(), None);
+}
+
+#[test]
+fn who_cannot_order_what_others_can_stops_and_no_other() {
+    /// The same type, mended.
+    mod mended {
+        use super::{Deserialize, Ordering, Serialize};
+        #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+        pub(super) struct Price(pub(super) f64);
+        impl Eq for Price {}
+        impl PartialOrd for Price {
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
+        impl Ord for Price {
+            fn cmp(&self, other: &Self) -> Ordering {
+                self.0.total_cmp(&other.0)
+            }
+        }
+    }
+    let mut old = Any::new::<Set<Price>>();
+    let mut new = Any::new::<Set<mended::Price>>();
+    let (batch, _) = one::<Set<_>, _>(|it| it.insert(mended::Price(f64::NAN)));
+    let request = batch.operations.into_request();
+    let command = request.command(new.types(), new.schemas()).unwrap();
+    assert!(matches!(new.apply(Index(1), &command), Outcome::Applied(_)));
+    old.apply(Index(1), &command);
+    let says = old.conflict().unwrap().to_string();
+    assert!(says.contains("cannot be compared with itself"), "{says}");
+}
+
+#[test]
+fn keys_that_have_no_order_together_are_refused_by_all_alike() {
+    fn mixed<C: Collection>(put: fn(&mut Batch<C>, Fruit), len: fn(C) -> usize) {
+        let mut members = Members::new([Any::new::<C>(), Any::new::<C>()]);
+        let commit = |members: &mut Members, fruits: &[Fruit]| {
+            let mut batch = Batch::new();
+            fruits.iter().for_each(|fruit| put(&mut batch, *fruit));
+            members.commit(0, batch).err()
+        };
+        let [apple, pear] = [Fruit::Apple(0), Fruit::Pear(0)];
+        assert_eq!(
+            commit(&mut members, &[pear, apple]),
+            Some(Outcome::Unordered)
+        );
+        let apples: Vec<_> = (0..200).map(Fruit::Apple).collect();
+        assert_eq!(commit(&mut members, &apples), None);
+        // One member's structure has come about in another way.
+        members.restore(1, 0, 100);
+        let some = [Fruit::Apple(220), pear];
+        assert_eq!(commit(&mut members, &some), Some(Outcome::Unordered));
+        assert_eq!(commit(&mut members, &[pear]), Some(Outcome::Unordered));
+        assert_eq!(len(members.seen(1)), 200, "nothing of it was applied");
+        assert_eq!(commit(&mut members, &[Fruit::Apple(221)]), None);
+        members.are_level();
+    }
+    mixed::<Set<Fruit>>(
+        |it, fruit| {
+            it.insert(fruit);
+        },
+        |it| it.len(),
+    );
+    mixed::<Map<Fruit, u8>>(
+        |it, fruit| {
+            it.insert(fruit, 1);
+        },
+        |it| it.len(),
+    );
+    fn number(fruit: Fruit) -> u8 {
+        match fruit {
+            Fruit::Apple(number) | Fruit::Pear(number) => number,
+        }
+    }
+    mixed::<PriorityQueue<Fruit, u8, ()>>(
+        |it, fruit| {
+            it.insert(fruit, number(fruit), ());
+        },
+        |it| it.len(),
+    );
+    mixed::<PriorityQueue<u8, Fruit, ()>>(
+        |it, fruit| {
+            it.insert(number(fruit), fruit, ());
+        },
+        |it| it.len(),
+    );
+}

@@ -1,0 +1,126 @@
+//! `Vec`: items one after the other.
+
+use std::fmt;
+use std::sync::Arc;
+use std::vec::Vec as Several;
+
+use smalti_collections::collection::{Collection, Value};
+use smalti_collections::contents::{AnyChange, Contents, Entries};
+use smalti_collections::element::{TypeOf, mixed};
+use smalti_collections::types::Types;
+use smalti_collections::value::AnyValue;
+use smalti_collections::{VecChange, contents};
+
+use crate::collections::kinds::typed::Typed;
+
+/// A replicated vec: items one after the other, by place.
+///
+/// As a value this is what such a vec holds at one moment. A clone costs nothing to speak of.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Vec<T: Value>(Typed<contents::Vec, T>);
+
+impl<T: Value> Vec<T> {
+    /// How many items there are. O(1).
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether there is none. O(1).
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The item at this place. O(log n).
+    #[must_use]
+    pub fn get(&self, index: usize) -> Option<&T> {
+        self.0.get(index).map(AnyValue::get)
+    }
+
+    /// The first item. O(log n).
+    #[must_use]
+    pub fn front(&self) -> Option<&T> {
+        self.get(0)
+    }
+
+    /// The last item. O(log n).
+    #[must_use]
+    pub fn back(&self) -> Option<&T> {
+        self.get(self.len().checked_sub(1)?)
+    }
+
+    /// Whether an item equals this one. O(n).
+    #[must_use]
+    pub fn contains(&self, item: &T) -> bool {
+        self.index_of(item).is_some()
+    }
+
+    /// The first place with an item that equals this one. O(n).
+    #[must_use]
+    pub fn index_of(&self, item: &T) -> Option<usize> {
+        self.iter().position(|other| other == item)
+    }
+
+    /// All items, by place, as they were written.
+    pub fn into_any(self) -> impl Iterator<Item = AnyValue> {
+        self.0.into_contents().into_items()
+    }
+
+    /// All items, by place.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> {
+        self.0.iter().map(AnyValue::get)
+    }
+}
+
+impl<T: Value + fmt::Debug> fmt::Debug for Vec<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+impl<T: Value> Default for Vec<T> {
+    fn default() -> Self {
+        Self::of(Self::empty().into())
+    }
+}
+
+impl<T: Value> IntoIterator for Vec<T> {
+    type Item = T;
+    type IntoIter = std::iter::Map<Entries<'static, AnyValue>, fn(AnyValue) -> T>;
+
+    /// All items, by place, cloned as they come where others hold them too.
+    fn into_iter(self) -> Self::IntoIter {
+        let items = self.0.into_contents().into_items();
+        items.map(AnyValue::into_owned)
+    }
+}
+
+impl<T: Value> Collection for Vec<T> {
+    const KIND: &'static str = "smalti vec 2";
+    type Change = VecChange<T>;
+
+    fn types() -> Types {
+        Types::new::<T>(Several::new())
+    }
+
+    fn empty() -> Box<dyn Contents> {
+        Box::new(contents::Vec::new(TypeOf::value::<T>()))
+    }
+
+    fn of(contents: Arc<dyn Contents>) -> Self {
+        Self(Typed::of(contents))
+    }
+
+    fn change(change: AnyChange) -> VecChange<T> {
+        let AnyChange::Vec(change) = change else {
+            mixed();
+        };
+        match change {
+            VecChange::Inserted(index, item) => VecChange::Inserted(index, item.into_owned()),
+            VecChange::Removed(index) => VecChange::Removed(index),
+            VecChange::Swapped(a, b) => VecChange::Swapped(a, b),
+            VecChange::Truncated(len) => VecChange::Truncated(len),
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! A collection as the state machine of a group.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use smalti_base::id::UniqueId;
+use smalti_base::schema::TypeInfo;
+use smalti_collections::{Command, Frozen, Machine, Outcome, SchemaConflict};
+use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
+
+use super::shared_snapshot::SharedSnapshot;
+use super::view::Seen;
+use crate::groups::{Snapshot, StateMachine};
+
+/// A command of so many bytes is applied beside a view, so that reads need not wait for it, unless others were applied just before it. So many elements are in it
+/// then that copying what is shared costs little for each.
+const LONG_COMMAND: usize = 64 << 10;
+
+/// What a member shares with the handles of its node.
+pub(super) struct Shared {
+    /// What reads see.
+    pub(super) snapshot: SharedSnapshot,
+    /// Set where this node cannot take part.
+    pub(super) conflict: OnceLock<SchemaConflict>,
+}
+
+impl Shared {
+    /// The share of a machine to which nothing was applied yet.
+    pub(super) fn new(machine: Machine) -> Self {
+        Self {
+            snapshot: SharedSnapshot::new(machine),
+            conflict: OnceLock::new(),
+        }
+    }
+}
+
+/// A member of a collection's group.
+pub(super) struct Member {
+    /// Names the kind of the collection.
+    kind: &'static str,
+    /// Here from the first command that is applied until its outcome is to be told; else in the shared snapshot. Nobody else
+    /// locks it.
+    machine: Mutex<Option<Box<Machine>>>,
+    shared: Arc<Shared>,
+    preference: LeadershipPreference,
+    /// Why a snapshot could not be restored.
+    unreadable: Option<RestoreError>,
+}
+
+impl Member {
+    pub(super) fn new(
+        kind: &'static str,
+        shared: Arc<Shared>,
+        preference: LeadershipPreference,
+    ) -> Self {
+        Self {
+            kind,
+            machine: Mutex::new(None),
+            shared,
+            preference,
+            unreadable: None,
+        }
+    }
+
+    /// The machine, to apply something to it.
+    fn machine(&mut self, leave_view: bool) -> &mut Machine {
+        let snapshot = &self.shared.snapshot;
+        let machine = self.machine.get_mut();
+        let machine = machine.unwrap_or_else(PoisonError::into_inner);
+        machine.get_or_insert_with(|| snapshot.take(leave_view))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Box<Machine>>> {
+        // It is moved in and out, which does not panic.
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What `read` makes of the machine, wherever it is.
+    fn read<R>(&self, read: impl FnOnce(&Machine) -> R) -> R {
+        match &*self.lock() {
+            Some(machine) => read(machine),
+            None => {
+                let read = self.shared.snapshot.look(|machine, _| read(machine));
+                read.expect("it is in the shared snapshot when it is not here")
+            }
+        }
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        // It has failed: what was applied would have been shown else.
+        let machine = self.lock().take();
+        if let Some(machine) = machine {
+            self.shared.snapshot.leave(machine);
+        }
+        self.shared.snapshot.shown().end();
+    }
+}
+
+impl StateMachine for Member {
+    type Command = Command;
+    type Output = Outcome;
+    type Query = ();
+    type QueryResult = Seen;
+    type Snapshot = State;
+
+    /// They name the types of their elements.
+    const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
+
+    /// Without the element types: nodes that differ in those of values go on together, and others must meet to find out.
+    fn signature(&self) -> UniqueId {
+        UniqueId::from(self.kind)
+    }
+
+    fn values(&self) -> Option<TypeInfo> {
+        Some(self.read(|machine| machine.types().values()))
+    }
+
+    fn apply(&mut self, command: Command, context: ApplyContext) -> Outcome {
+        let machine = self.machine(command.len() >= LONG_COMMAND);
+        machine.go_by(context.release);
+        let outcome = machine.apply(context.index, &command);
+        if matches!(outcome, Outcome::Unordered) {
+            tracing::warn!(
+                index = context.index.0,
+                "a write was refused: its keys or priorities panic when they are compared with those of the collection"
+            );
+        }
+        outcome
+    }
+
+    fn query(&self, (): ()) -> Seen {
+        self.read(|machine| Seen::of(machine, None))
+    }
+
+    fn snapshot(&self) -> State {
+        State::Taken(self.read(Machine::freeze))
+    }
+
+    fn restore(&mut self, snapshot: State) {
+        // This build's types may not be able to read it: then what was shown before is all that reads will ever see.
+        let restored = self.machine(true).restore(&snapshot.chunks(usize::MAX));
+        self.unreadable = restored.err();
+    }
+
+    fn can_restore(&self, snapshot: &State) -> Result<(), RestoreError> {
+        let chunks = snapshot.chunks(usize::MAX);
+        self.read(|machine| machine.can_restore(&chunks))
+    }
+
+    fn leadership_preference(&self) -> LeadershipPreference {
+        self.preference
+    }
+
+    fn publish(&self, version: Option<Version>) {
+        let machine = self.lock().take();
+        let Some(mut machine) = machine else {
+            return self.shared.snapshot.pass(version);
+        };
+        if let Some(version) = version {
+            machine.begin_history(version.index);
+        }
+        self.shared.snapshot.show(machine, version);
+    }
+
+    fn refusal(&self) -> Option<String> {
+        if let Some(error) = &self.unreadable {
+            return Some(error.0.clone());
+        }
+        let conflict = self.read(|machine| machine.conflict().cloned())?;
+        Some(self.shared.conflict.get_or_init(|| conflict).to_string())
+    }
+}
+
+/// The state of a member at one moment.
+pub(super) enum State {
+    /// That of a machine.
+    Taken(Frozen),
+    /// One that has come from elsewhere, in chunks. Only a machine can read them, which knows the
+    /// element types.
+    Received(Vec<Bytes>),
+}
+
+impl Snapshot for State {
+    const CANONICAL: bool = true;
+
+    fn chunks(&self, len: usize) -> Vec<Bytes> {
+        match self {
+            Self::Taken(frozen) => frozen.chunks(len),
+            Self::Received(chunks) => chunks.clone(),
+        }
+    }
+
+    fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
+        Ok(Self::Received(chunks.to_vec()))
+    }
+}

@@ -1,0 +1,371 @@
+//! A collection that is open on this node, whatever its element types are: all that readers and
+//! writers do is done here.
+//!
+//! Futures are boxed: so they are compiled here, and not in each program for each of its
+//! collections.
+
+use std::sync::Arc;
+
+use smalti_base::id::StoreId;
+use smalti_base::wire::DecodeError;
+use smalti_collections::{
+    Collection, Machine, Operations, Outcome, Reply, Request, SchemaConflict, Schemas, Types,
+    Unwritable,
+};
+use smalti_consensus::{CONDITIONS_SINCE, LeadershipPreference, Version};
+
+use super::changes::Follower;
+use super::config::CollectionConfig;
+use super::error::{OpenError, WriteError};
+use super::member::{Member, Shared};
+use super::view::Seen;
+use crate::collections::kinds::{Batch, Results};
+use crate::groups::{
+    CommandError, Consistency, Executed, GenerationChange, Group, GroupEvent, GroupStatus,
+    QueryError,
+};
+use crate::runtime::BoxFuture;
+use crate::task::events::Events;
+use crate::task::watched::{Edge, Watched};
+use crate::{Network, groups};
+
+/// The purpose that a collection is opened for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// To read it.
+    Reader,
+    /// To read it, once this node has caught up.
+    OnlineReader,
+    /// To read and write it.
+    Writer,
+    /// To read and write it, once this node has caught up.
+    OnlineWriter,
+}
+
+/// The results of operations of any element types, or why there are none.
+pub(super) type Committed = Result<Executed<Results>, WriteError<()>>;
+
+/// A collection on this node. When the last share of it is dropped the node leaves the collection.
+pub(super) struct Opened {
+    pub(super) id: StoreId,
+    /// The element types of this build.
+    types: Arc<Types>,
+    group: Group<Member>,
+    shared: Arc<Shared>,
+}
+
+/// Opens a collection.
+pub(super) fn open<C: Collection>(
+    network: &Network,
+    id: StoreId,
+    config: CollectionConfig,
+    role: Role,
+) -> BoxFuture<'_, Result<Arc<Opened>, OpenError>> {
+    let machine = Machine::new::<C>();
+    Opened::open(network, C::KIND, machine, id, config, role)
+}
+
+impl Opened {
+    fn open<'a>(
+        network: &'a Network,
+        kind: &'static str,
+        machine: Machine,
+        id: StoreId,
+        config: CollectionConfig,
+        role: Role,
+    ) -> BoxFuture<'a, Result<Arc<Self>, OpenError>> {
+        Box::pin(async move {
+            let opened = Self::join(network, kind, machine, id, config, role).await?;
+            match role {
+                Role::Reader | Role::Writer => {}
+                Role::OnlineReader => opened.come_online().await?,
+                Role::OnlineWriter => opened.settle().await?,
+            }
+            Ok(Arc::new(opened))
+        })
+    }
+
+    async fn join(
+        network: &Network,
+        kind: &'static str,
+        machine: Machine,
+        id: StoreId,
+        config: CollectionConfig,
+        role: Role,
+    ) -> Result<Self, OpenError> {
+        let preference = match role {
+            Role::Reader | Role::OnlineReader => LeadershipPreference::Observer,
+            Role::Writer | Role::OnlineWriter if !config.votes => LeadershipPreference::Observer,
+            Role::Writer | Role::OnlineWriter => LeadershipPreference::Normal,
+        };
+        let writes = matches!(role, Role::Writer | Role::OnlineWriter);
+        if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
+            return Err(OpenError::ReadOnly);
+        }
+        let types = machine.types().clone();
+        let shared = Arc::new(Shared::new(machine));
+        let groups = network.groups();
+        let mut group = groups.with_key(config.key(kind, id)).with_name(id.label());
+        if let Some(secret) = config.write_secret {
+            group = group.with_write_key(secret);
+        }
+        if let Some(verifier) = config.write_verifier {
+            group = group.with_write_verifier(verifier);
+        }
+        let joined = group
+            .requiring(config.validators)
+            .with_state_machine(Member::new(kind, shared.clone(), preference))
+            .with_consensus_config(config.consensus)
+            .with_storage(config.storage)
+            .with_command_timeout(config.command_timeout)
+            .join()
+            .await;
+        match joined {
+            Ok(group) => Ok(Self {
+                id,
+                types,
+                group,
+                shared,
+            }),
+            Err(error) => Err(match shared.conflict.get() {
+                Some(conflict) => OpenError::Schema(conflict.clone()),
+                None => OpenError::Join(error),
+            }),
+        }
+    }
+
+    /// See [`Reader::view`](super::Reader::view).
+    pub(super) fn view(&self) -> Seen {
+        self.shared.snapshot.view()
+    }
+
+    /// See [`Reader::version`](super::Reader::version).
+    pub(super) fn version(&self) -> Option<Version> {
+        self.shared.snapshot.version()
+    }
+
+    /// See [`Reader::strong`](super::Reader::strong).
+    pub(super) fn strong(&self) -> BoxFuture<'_, Result<Seen, QueryError>> {
+        Box::pin(self.ask())
+    }
+
+    async fn ask(&self) -> Result<Seen, QueryError> {
+        let queried = self.group.query((), Consistency::Strong).await?;
+        Ok(Seen {
+            version: queried.version,
+            ..queried.result
+        })
+    }
+
+    /// See [`Reader::online`](super::Reader::online).
+    pub(super) fn online(&self) -> BoxFuture<'_, Result<(), OpenError>> {
+        Box::pin(self.come_online())
+    }
+
+    async fn come_online(&self) -> Result<(), OpenError> {
+        let why = loop {
+            let mut edge = Edge::new(self.group.watched().clone());
+            std::future::poll_fn(|cx| {
+                edge.poll(cx, |status| status.is_online || status.stopped.is_some())
+            })
+            .await;
+            if let Some(why) = self.status().stopped {
+                break why;
+            }
+            // The leader that is followed may have been deposed since this node became online. A majority
+            // knows.
+            if self.ask().await.is_ok() {
+                return Ok(());
+            }
+        };
+        // An application that is told may open it again.
+        self.group.ended().await;
+        Err(match self.shared.conflict.get() {
+            Some(conflict) => OpenError::Schema(conflict.clone()),
+            None => OpenError::Stopped(why),
+        })
+    }
+
+    /// See [`Writer::online`](super::Writer::online).
+    pub(super) fn online_to_write(&self) -> BoxFuture<'_, Result<(), OpenError>> {
+        Box::pin(self.settle())
+    }
+
+    async fn settle(&self) -> Result<(), OpenError> {
+        loop {
+            self.come_online().await?;
+            let schemas = self.shared.snapshot.schemas();
+            // Whether this node may write, it learns now and not by its first write.
+            let request = Operations::default().into_request();
+            request.command(&self.types, &schemas)?;
+            if schemas.are_settled() {
+                return Ok(());
+            }
+            // The first command settles the keys. Whatever becomes of it, the next look tells.
+            let settled = self.execute(Operations::default()).await;
+            if let Err(WriteError::Schema(conflict)) = settled {
+                return Err(OpenError::Schema(conflict));
+            }
+        }
+    }
+
+    /// See [`Writer::commit`](super::Writer::commit).
+    pub(super) fn commit(&self, operations: Operations) -> BoxFuture<'_, Committed> {
+        Box::pin(self.execute(operations))
+    }
+
+    async fn execute(&self, operations: Operations) -> Committed {
+        match operations.error() {
+            None => {}
+            Some(Unwritable::Unordered) => {
+                let id = self.id;
+                tracing::warn!(%id, "a write was not sent: a key or priority panics when it is compared with itself, or is not equal to it");
+                return Err(WriteError::Unordered);
+            }
+            Some(Unwritable::Unencodable(error)) => {
+                let error = error.clone();
+                let command = Batch::of(operations);
+                return Err(CommandError::Unencodable { command, error }.into());
+            }
+        }
+        let mut request = operations.into_request();
+        let mut refused_since = None;
+        loop {
+            if let Err(error) = self.judge(&request).await {
+                return Err(self.failed(error.map(|()| request)));
+            }
+            let command = request.command(&self.types, &self.shared.snapshot.schemas());
+            let command = command.map_err(WriteError::Schema)?;
+            let executed = self.group.execute(command).await;
+            let Executed { version, output } = match executed {
+                Ok(executed) => executed,
+                // The group has come to a decision on it, which may be that nothing was to be changed.
+                Err(CommandError::OutputLost) => return Err(CommandError::Unknown.into()),
+                Err(error) => return Err(self.failed(error.map(|_| request))),
+            };
+            // This node has applied the command as well, so it has the schemas that decided the outcome.
+            let schemas = || self.shared.snapshot.schemas();
+            return match output {
+                Outcome::Applied(replies) => {
+                    let output = Results::new(match replies.iter().all(Reply::is_plain) {
+                        true => replies,
+                        false => self.read(&replies, &schemas())?,
+                    });
+                    Ok(Executed { version, output })
+                }
+                // Nothing was applied. It goes again, with what the members lack.
+                Outcome::UnknownSchema => continue,
+                Outcome::Unjudged(unjudged) => {
+                    request.judge(&self.types, &schemas(), &unjudged);
+                    continue;
+                }
+                Outcome::OutOfBounds(error) => Err(WriteError::OutOfBounds(error)),
+                Outcome::Unordered => Err(WriteError::Unordered),
+                Outcome::TooManySchemas => Err(WriteError::TooManySchemas),
+                Outcome::ResultsTooLong => Err(WriteError::ResultsTooLong),
+                Outcome::Unmet(operation) => Err(WriteError::ConditionFailed { operation }),
+                // Right after an upgrade it is not known yet that all voters know conditions. Nothing was applied, so it can go again.
+                Outcome::Malformed
+                    if request.is_conditional()
+                        && (refused_since.is_none() || self.lacks_conditions()) =>
+                {
+                    if self.group.may_try_again(&mut refused_since).await {
+                        continue;
+                    }
+                    let batch = Batch::of(request.into_operations());
+                    Err(WriteError::ConditionsUnknown(batch.into()))
+                }
+                Outcome::OtherKeys | Outcome::Malformed => {
+                    Err(self.failed(CommandError::Refused(request)))
+                }
+            };
+        }
+    }
+
+    /// Looks whether all voters can read what is to be written. One that could not would not go on, and without it the others may not either.
+    async fn judge(&self, request: &Request) -> Result<(), CommandError<()>> {
+        if !self.group.begins().await {
+            return Err(CommandError::TimedOut(()));
+        }
+        let schemas = self.shared.snapshot.schemas();
+        match request.values(&self.types) {
+            Some((schema, values)) => self.group.judge(schema, &values, &schemas.of_others()),
+            // Nobody reads them whose type is another one.
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the latest command was applied by rules that know no conditions.
+    fn lacks_conditions(&self) -> bool {
+        self.shared.snapshot.release_of_rules() < CONDITIONS_SINCE
+    }
+
+    /// The error of a write that the group has not applied, or may not have.
+    fn failed(&self, error: CommandError<Request>) -> WriteError<()> {
+        match self.shared.conflict.get() {
+            Some(conflict) if error.is_rejected() || self.never_had_keys(conflict) => {
+                WriteError::Schema(conflict.clone())
+            }
+            _ => error
+                .map(|request| Batch::of(request.into_operations()))
+                .into(),
+        }
+    }
+
+    /// Whether the collection has had other keys than this node from the beginning on. Then no write of this node was ever made, also where it was on its way
+    /// when the node found out: the first one that is made settles the keys.
+    fn never_had_keys(&self, conflict: &SchemaConflict) -> bool {
+        matches!(conflict, SchemaConflict::Keys(_)) && !self.shared.snapshot.schemas().are_settled()
+    }
+
+    /// Replies with all values as this build's type writes them.
+    fn read(&self, replies: &[Reply], schemas: &Schemas) -> Result<Vec<Reply>, WriteError<()>> {
+        let read = replies.iter().map(|reply| reply.read(&self.types, schemas));
+        read.collect::<Result<_, _>>().map_err(|error| {
+            let id = self.id;
+            tracing::warn!(%id, %error, "a write was applied, and this node cannot read what it gave");
+            CommandError::Undecodable(DecodeError::Malformed(postcard::Error::SerdeDeCustom)).into()
+        })
+    }
+
+    /// See [`Reader::changes`](super::Reader::changes).
+    pub(super) fn changes(&self, since: Option<Version>) -> Follower {
+        let status = self.group.watched().clone();
+        Follower::new(self.shared.clone(), status, since)
+    }
+
+    /// Conditions on the group.
+    pub(super) fn when(&self) -> groups::When {
+        self.group.when()
+    }
+
+    /// Changes each time contents are shown.
+    pub(super) fn shown(&self) -> &Arc<Watched<u64>> {
+        self.shared.snapshot.shown()
+    }
+
+    /// Where this node stands in the group.
+    pub(super) fn status(&self) -> GroupStatus {
+        self.group.status()
+    }
+
+    /// What happens to the group on this node from now on.
+    pub(super) fn events(&self) -> Events<GroupEvent> {
+        self.group.events()
+    }
+
+    /// See [`Reader::take_generation_changes`](super::Reader::take_generation_changes).
+    pub(super) fn take_generation_changes(&self) -> Vec<(u64, GenerationChange)> {
+        self.group.take_generation_changes()
+    }
+
+    /// See [`Writer::recover`](super::Writer::recover).
+    pub(super) fn recover(&self) {
+        self.group.recover();
+    }
+
+    /// See [`Reader::leave`](super::Reader::leave).
+    pub(super) fn leave(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.group.leave())
+    }
+}

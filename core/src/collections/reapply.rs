@@ -1,0 +1,431 @@
+//! Writes what a discarded generation of a collection had again, to the one that goes on.
+//!
+//! Nothing that is there is overwritten: whether an entry is missing is decided where it is applied, by all members alike. Values are written as they were,
+//! also where that was by a type that has more in it than this node's.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::vec::Vec as List;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::wire;
+use smalti_collections::{
+    AnyEntry, AnyKey, AnyValue, CellOperation, Collection, Key, MapOperation, OnceOperation,
+    Operations, QueueOperation, Value, VecOperation, Written,
+};
+
+use super::error::WriteError;
+use super::handle::Writer;
+use super::view::View;
+use crate::collections::kinds::{Batch, Cell, Map, Once, PriorityQueue, Set, Ticket, Vec};
+use crate::groups::CommandError;
+
+/// A batch is committed once its operations are so long.
+const BATCH_LEN: usize = 1 << 20;
+
+/// The outcome of writing discarded contents again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reapplied<K, V> {
+    /// How many entries were missing, and were written.
+    pub written: u64,
+    /// The entries for which something else is there. They were left as they are.
+    pub conflicts: List<Conflict<K, V>>,
+}
+
+/// An entry that was discarded, and another one that is there in its place.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conflict<K, V> {
+    /// The key; `()` in collections of one value.
+    pub key: K,
+    /// The value that the key had in the discarded contents.
+    pub discarded: V,
+    /// The value that the key has now.
+    pub present: V,
+}
+
+impl<K, V: PartialEq + Serialize> Reapplied<K, V> {
+    const fn new() -> Self {
+        Self {
+            written: 0,
+            conflicts: List::new(),
+        }
+    }
+
+    /// Notes what came of an entry, in the place of which `present` was found.
+    fn note(&mut self, key: K, discarded: V, present: Option<V>) {
+        match present {
+            None => self.written += 1,
+            // `NaN` is not equal to itself, and was written alike.
+            Some(present) if present == discarded => {}
+            Some(present) if encoded(&present) == encoded(&discarded) => {}
+            Some(present) => self.conflicts.push(Conflict {
+                key,
+                discarded,
+                present,
+            }),
+        }
+    }
+}
+
+impl<C: Collection> Writer<C> {
+    /// The contents with all that was acknowledged before this began.
+    async fn present(&self) -> Result<View<C>, WriteError<C>> {
+        // A node that is told of a write has applied all before it.
+        self.commit(self.batch()).await?;
+        Ok(self.view())
+    }
+
+    /// Writes entries in their order, in batches of a bounded length, and tells what each operation gave. `by` says which other type has written
+    /// the value of an entry: a batch has values of one.
+    async fn write_each<E: Send, R: DeserializeOwned>(
+        &self,
+        entries: List<E>,
+        by: impl Fn(&E) -> Option<&Arc<Written>> + Send + Sync,
+        write: impl Fn(&mut Batch<C>, &E) -> Ticket<R> + Send + Sync,
+        mut told: impl FnMut(E, R) + Send,
+    ) -> Result<(), WriteError<C>> {
+        let mut entries = entries.into_iter().peekable();
+        while let Some(first) = entries.peek() {
+            let writer = by(first).cloned();
+            let mut batch = Batch::of(Operations::with_values(writer.clone()));
+            let mut written = List::new();
+            while batch.operations.encoded_len() < BATCH_LEN
+                && let Some(entry) = entries.next_if(|entry| by(entry) == writer.as_ref())
+            {
+                written.push((write(&mut batch, &entry), entry));
+            }
+            let results = self.commit(batch).await?.output;
+            for (ticket, entry) in written {
+                let result = results.get(&ticket);
+                told(entry, result.map_err(CommandError::Undecodable)?);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<K: Key, V: Value> Writer<Map<K, V>> {
+    /// Writes [discarded](super::GenerationChange::discarded) contents again: puts the values of all keys that have none. Where a
+    /// key has another value, that stays, and the conflict is reported. A key that was removed since the contents were
+    /// discarded is put again.
+    ///
+    /// May be called on several nodes, and again after an error: nothing is put twice. O(n log n).
+    ///
+    /// # Errors
+    /// [`WriteError`]. Some of the entries may have been written.
+    pub async fn reapply(
+        &self,
+        discarded: Map<K, V>,
+    ) -> Result<Reapplied<K, V>, WriteError<Map<K, V>>> {
+        let mut reapplied = Reapplied::new();
+        let present = self.present().await?;
+        let mut missing: List<(AnyKey, AnyValue)> = List::new();
+        for (key, value) in discarded.into_any() {
+            match present.get(key.get::<K>()) {
+                None => missing.push((key, value)),
+                other => reapplied.note(key.into_owned(), value.into_owned(), other.cloned()),
+            }
+        }
+        drop(present);
+        missing.sort_by_key(|(_, value)| value.number());
+        self.write_each(
+            missing,
+            |(_, value)| value.written(),
+            |batch, (key, value)| {
+                let exchange = MapOperation::CompareExchange {
+                    key: key.clone(),
+                    expected: None,
+                    new: Some(value.clone()),
+                };
+                batch.push::<Result<Option<V>, Option<V>>>(&exchange)
+            },
+            |(key, value), result| {
+                let present = result.err().flatten();
+                reapplied.note(key.into_owned(), value.into_owned(), present);
+            },
+        )
+        .await?;
+        Ok(reapplied)
+    }
+}
+
+impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>> {
+    /// Writes [discarded](super::GenerationChange::discarded) contents again: puts all entries whose keys are not there. Where a key
+    /// has another priority or value, these stay, and the conflict is reported. An entry that was taken since the contents were
+    /// discarded is put again, and what is too much for the [capacity](PriorityQueue::capacity) goes.
+    ///
+    /// May be called on several nodes, and again after an error: no key is put twice while it is there. O(n log n).
+    ///
+    /// # Errors
+    /// [`WriteError`]. Some of the entries may have been written.
+    pub async fn reapply(
+        &self,
+        discarded: PriorityQueue<P, K, V>,
+    ) -> Result<Reapplied<K, (P, V)>, WriteError<PriorityQueue<P, K, V>>> {
+        let mut reapplied = Reapplied::new();
+        let present = self.present().await?;
+        let mut missing: List<AnyEntry> = List::new();
+        for (priority, key, value) in discarded.into_any() {
+            let other = key.get::<K>();
+            match present.get_priority(other).zip(present.get(other)) {
+                None => missing.push((priority, key, value)),
+                Some((p, v)) => {
+                    let discarded = (priority.into_owned(), value.into_owned());
+                    reapplied.note(key.into_owned(), discarded, Some((p.clone(), v.clone())));
+                }
+            }
+        }
+        drop(present);
+        missing.sort_by_key(|(_, _, value)| value.number());
+        self.write_each(
+            missing,
+            |(_, _, value)| value.written(),
+            |batch, (priority, key, value)| {
+                let (priority, key) = (priority.clone(), key.clone());
+                let insert = QueueOperation::InsertIfAbsent(priority, key, value.clone());
+                batch.push::<Result<Option<(P, K, V)>, (P, V)>>(&insert)
+            },
+            |(priority, key, value), result| {
+                let discarded = (priority.into_owned(), value.into_owned());
+                reapplied.note(key.into_owned(), discarded, result.err());
+            },
+        )
+        .await?;
+        Ok(reapplied)
+    }
+}
+
+impl<T: Key> Writer<Set<T>> {
+    /// Writes [discarded](super::GenerationChange::discarded) contents again: puts all items that are missing, and gives how many
+    /// these were. An item that was removed since the contents were discarded is put again.
+    ///
+    /// May be called on several nodes, and again after an error. O(n log n).
+    ///
+    /// # Errors
+    /// [`WriteError`]. Some of the items may have been written.
+    pub async fn reapply(&self, discarded: Set<T>) -> Result<u64, WriteError<Set<T>>> {
+        let present = self.present().await?;
+        let missing = discarded.into_iter().filter(|item| !present.contains(item));
+        let missing = missing.collect();
+        drop(present);
+        let mut count = 0;
+        self.write_each(
+            missing,
+            |_| None,
+            |batch, item| batch.insert(item.clone()),
+            |_, is_new| count += u64::from(is_new),
+        )
+        .await?;
+        Ok(count)
+    }
+}
+
+impl<T: Value> Writer<Vec<T>> {
+    /// Writes [discarded](super::GenerationChange::discarded) contents again: puts the items that are missing behind the last, in
+    /// their order, and gives how many these were. An item that is there as often as in the discarded contents is not missing,
+    /// whoever has put it there.
+    ///
+    /// Call it on one node alone: two that do so at the same time may both put an item. After an error it may be
+    /// called again. O(n log n).
+    ///
+    /// # Errors
+    /// [`WriteError`]. Some of the items may have been written.
+    pub async fn reapply(&self, discarded: Vec<T>) -> Result<u64, WriteError<Vec<T>>> {
+        let mut present = BTreeMap::<_, u64>::new();
+        for item in self.present().await?.iter() {
+            *present.entry(encoded(item)).or_default() += 1;
+        }
+        let mut is_missing = |item: &AnyValue| match present.get_mut(&encoded(item.get::<T>())) {
+            Some(count) if *count > 0 => {
+                *count -= 1;
+                false
+            }
+            _ => true,
+        };
+        let missing: List<_> = discarded.into_any().filter(&mut is_missing).collect();
+        let count = missing.len() as u64;
+        self.write_each(
+            missing,
+            AnyValue::written,
+            |batch, item| batch.push(&VecOperation::PushBack(item.clone())),
+            |_, _: u64| {},
+        )
+        .await?;
+        Ok(count)
+    }
+}
+
+/// Equal items have equal encodings, and need have no order.
+fn encoded<T: Serialize>(item: &T) -> List<u8> {
+    wire::encode(item).expect("what was decoded must be encodable")
+}
+
+impl<T: Value> Writer<Cell<T>> {
+    /// Writes a [discarded](super::GenerationChange::discarded) value again, where there is none. Another value stays, and the conflict is
+    /// reported. May be called on several nodes, and again after an error. O(1).
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    pub async fn reapply(
+        &self,
+        discarded: Cell<T>,
+    ) -> Result<Reapplied<(), T>, WriteError<Cell<T>>> {
+        let mut reapplied = Reapplied::new();
+        self.write_each(
+            discarded.into_any().into_iter().collect(),
+            AnyValue::written,
+            |batch, value| {
+                let exchange = CellOperation::CompareExchange {
+                    expected: None,
+                    new: Some(value.clone()),
+                };
+                batch.push::<Result<Option<T>, Option<T>>>(&exchange)
+            },
+            |value, result| reapplied.note((), value.into_owned(), result.err().flatten()),
+        )
+        .await?;
+        Ok(reapplied)
+    }
+}
+
+impl<T: Value> Writer<Once<T>> {
+    /// Writes a [discarded](super::GenerationChange::discarded) value again, if nobody has written one. Another value stays, and the
+    /// conflict is reported. May be called on several nodes, and again after an error. O(1).
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    pub async fn reapply(
+        &self,
+        discarded: Once<T>,
+    ) -> Result<Reapplied<(), T>, WriteError<Once<T>>> {
+        let mut reapplied = Reapplied::new();
+        self.write_each(
+            discarded.into_any().into_iter().collect(),
+            AnyValue::written,
+            |batch, value| batch.push::<Result<(), T>>(&OnceOperation::Write(value.clone())),
+            |value, result| reapplied.note((), value.into_owned(), result.err()),
+        )
+        .await?;
+        Ok(reapplied)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use smalti_base::id::StoreId;
+
+    use super::*;
+    use crate::network::alone::Alone;
+
+    /// Opens what is discarded and what goes on, writes to both, and gives what was made of the first there.
+    macro_rules! reapplied {
+        ($kind:ty, |$discarded:ident, $present:ident| $write:expr) => {{
+            let runtime = Arc::new(Alone::default());
+            let network = runtime.node();
+            let open = |id: &str| {
+                let opened = <$kind>::online_writer(&network, StoreId::from(id));
+                runtime.run(opened).unwrap()
+            };
+            let ($discarded, $present) = (open("discarded"), open("present"));
+            runtime.run($write);
+            let contents = || $discarded.view().contents();
+            let first = runtime.run($present.reapply(contents())).unwrap();
+            let again = runtime.run($present.reapply(contents())).unwrap();
+            (first, again, $present.view().contents())
+        }};
+    }
+
+    fn conflict<K, V>(key: K, discarded: V, present: V) -> Conflict<K, V> {
+        Conflict {
+            key,
+            discarded,
+            present,
+        }
+    }
+
+    #[test]
+    fn a_map_takes_missing_keys_and_keeps_its_values() {
+        let (first, again, map) = reapplied!(Map<u32, u64>, |discarded, present| async {
+            discarded.extend([(1, 10), (2, 20), (3, 30)]).await.unwrap();
+            present.extend([(2, 20), (3, 33), (4, 40)]).await.unwrap();
+        });
+        let conflicts = vec![conflict(3, 30, 33)];
+        assert_eq!((first.written, &first.conflicts), (1, &conflicts));
+        assert_eq!((again.written, again.conflicts), (0, conflicts));
+        assert!(map.into_iter().eq([(1, 10), (2, 20), (3, 33), (4, 40)]));
+    }
+
+    #[test]
+    fn a_long_map_is_written_in_several_batches() {
+        let value = vec![7_u8; 300 << 10];
+        let (first, again, map) = reapplied!(Map<u32, List<u8>>, |discarded, _present| async {
+            for key in 0..40 {
+                discarded.insert(key, value.clone()).await.unwrap();
+            }
+        });
+        assert_eq!((first.written, again.written, map.len()), (40, 0, 40));
+    }
+
+    #[test]
+    fn a_queue_takes_missing_keys_and_keeps_its_entries() {
+        let (first, again, queue) = reapplied!(PriorityQueue<u8, u32, u64>, |discarded, present| async {
+            let entries = [(9, 1, 10), (8, 2, 20), (7, 3, 30)];
+            discarded.extend(entries).await.unwrap();
+            present.extend([(8, 2, 20), (1, 3, 30)]).await.unwrap();
+        });
+        let conflicts = vec![conflict(3, (7, 30), (1, 30))];
+        assert_eq!((first.written, &first.conflicts), (1, &conflicts));
+        assert_eq!((again.written, again.conflicts), (0, conflicts));
+        assert!(queue.into_iter().eq([(1, 3, 30), (8, 2, 20), (9, 1, 10)]));
+    }
+
+    #[test]
+    fn a_set_takes_missing_items() {
+        let (first, again, set) = reapplied!(Set<u32>, |discarded, present| async {
+            discarded.extend([1, 2, 3]).await.unwrap();
+            present.extend([3, 4]).await.unwrap();
+        });
+        assert_eq!((first, again), (2, 0));
+        assert!(set.into_iter().eq(1..=4));
+    }
+
+    #[test]
+    fn a_vec_takes_missing_items_in_their_order() {
+        let (first, again, vec) = reapplied!(Vec<u32>, |discarded, present| async {
+            discarded.extend([5, 1, 5, 9, 2]).await.unwrap();
+            present.extend([7, 5, 2]).await.unwrap();
+        });
+        assert_eq!((first, again), (3, 0));
+        assert!(vec.into_iter().eq([7, 5, 2, 1, 5, 9]));
+    }
+
+    #[test]
+    fn a_value_is_written_where_there_is_none() {
+        let (first, again, cell) = reapplied!(Cell<u32>, |discarded, _present| async {
+            discarded.write(1).await.unwrap();
+        });
+        assert_eq!(
+            (first.written, again.written, cell.read()),
+            (1, 0, Some(&1))
+        );
+        let (first, _, cell) = reapplied!(Cell<u32>, |discarded, present| async {
+            discarded.write(1).await.unwrap();
+            present.write(2).await.unwrap();
+        });
+        assert_eq!(
+            (first.conflicts, cell.read()),
+            (vec![conflict((), 1, 2)], Some(&2))
+        );
+        let (first, _, once) = reapplied!(Once<u32>, |discarded, present| async {
+            discarded.write(1).await.unwrap().unwrap();
+            present.write(2).await.unwrap().unwrap();
+        });
+        assert_eq!(
+            (first.conflicts, once.read()),
+            (vec![conflict((), 1, 2)], Some(&2))
+        );
+    }
+}

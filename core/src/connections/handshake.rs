@@ -1,0 +1,148 @@
+//! The exchange of hellos, at both ends.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use smalti_base::id::{Incarnation, NetworkId, PeerId};
+use smalti_base::wire::{
+    HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, NetworkSecret, Side, WIRE_VERSIONS,
+    decode, encode_frame,
+};
+
+use super::LinkError;
+use crate::connections::framed::{FrameReadError, FrameReader, write_all};
+use crate::runtime::{BiStream, Connection, ConnectionError, SendStream, StreamError};
+
+/// The identity that this node proves to its peers, and the secrets by which it lets them in.
+pub(crate) struct LocalIdentity {
+    pub(crate) peer: PeerId,
+    pub(crate) network: NetworkId,
+    pub(crate) incarnation: Incarnation,
+    /// Those that it accepts. It proves the first to whoever it dials.
+    pub(crate) secrets: Vec<NetworkSecret>,
+}
+
+/// What a peer's hello says.
+#[derive(Clone, Copy)]
+pub(super) struct Greeted {
+    pub(super) incarnation: Incarnation,
+    /// The newest wire version that both ends understand.
+    pub(super) version: u16,
+}
+
+/// Says hello on the first stream of a connection and judges the peer's.
+///
+/// The dialer speaks first; it is admitted once it has the acceptor's answer, because the handshake of TLS
+/// 1.3 alone does not tell it. The acceptor answers only a hello that it accepts.
+pub(super) async fn exchange(
+    connection: &Arc<dyn Connection>,
+    local: &LocalIdentity,
+) -> Result<Greeted, LinkError> {
+    match run(connection, local).await {
+        Err(LinkError::Stream(StreamError::Connection(ConnectionError::ClosedByPeer {
+            code,
+            reason,
+        }))) => Err(LinkError::Refused {
+            peer: connection.peer(),
+            code,
+            reason: reason.to_string(),
+        }),
+        result => result,
+    }
+}
+
+async fn run(
+    connection: &Arc<dyn Connection>,
+    local: &LocalIdentity,
+) -> Result<Greeted, LinkError> {
+    let side = connection.side();
+    let context = context(connection, local)?;
+    let stream = match side {
+        Side::Dialer => connection.open().await,
+        Side::Acceptor => connection.accept().await,
+    };
+    let (mut send, recv): BiStream = stream.map_err(StreamError::from)?;
+    let mut frames = FrameReader::new(recv, HELLO_LEN_MAX);
+    match side {
+        Side::Dialer => {
+            say(&mut send, side, &context, local, local.secrets.first()).await?;
+            let (greeted, _) = hear(&mut frames, connection, &context, local).await?;
+            Ok(greeted)
+        }
+        Side::Acceptor => {
+            let (greeted, proved) = hear(&mut frames, connection, &context, local).await?;
+            // The dialer may not know the others yet.
+            say(&mut send, side, &context, local, proved).await?;
+            Ok(greeted)
+        }
+    }
+}
+
+fn context(
+    connection: &Arc<dyn Connection>,
+    local: &LocalIdentity,
+) -> Result<HelloContext, LinkError> {
+    let network = local.network;
+    let exporter = connection.export_keying_material(HELLO_EXPORTER_LABEL, network.as_bytes())?;
+    let (dialer, acceptor) = match connection.side() {
+        Side::Dialer => (local.peer, connection.peer()),
+        Side::Acceptor => (connection.peer(), local.peer),
+    };
+    Ok(HelloContext {
+        network,
+        exporter,
+        dialer,
+        acceptor,
+    })
+}
+
+async fn say(
+    send: &mut Box<dyn SendStream>,
+    side: Side,
+    context: &HelloContext,
+    local: &LocalIdentity,
+    secret: Option<&NetworkSecret>,
+) -> Result<(), LinkError> {
+    let hello = Hello {
+        network: local.network,
+        versions: WIRE_VERSIONS,
+        incarnation: local.incarnation,
+        proof: secret.map(|secret| secret.prove(side, context)),
+    };
+    let mut frame = BytesMut::new();
+    encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
+    write_all(send, &mut frame.freeze()).await?;
+    send.finish();
+    Ok(())
+}
+
+async fn hear<'a>(
+    frames: &mut FrameReader,
+    connection: &Arc<dyn Connection>,
+    context: &HelloContext,
+    local: &'a LocalIdentity,
+) -> Result<(Greeted, Option<&'a NetworkSecret>), LinkError> {
+    let frame = match frames.next().await {
+        Ok(Some(frame)) => frame,
+        Ok(None) | Err(FrameReadError::Truncated) => return Err(LinkError::Truncated),
+        Err(FrameReadError::Stream(error)) => return Err(error.into()),
+        Err(FrameReadError::Frame(error)) => return Err(error.into()),
+    };
+    let hello: Hello = decode(&frame)?;
+    let peer_side = match connection.side() {
+        Side::Dialer => Side::Acceptor,
+        Side::Acceptor => Side::Dialer,
+    };
+    let proved = hello
+        .judge(peer_side, context, &local.secrets)
+        .map_err(|error| LinkError::Hello {
+            peer: connection.peer(),
+            error: error.into(),
+        })?;
+    let greeted = Greeted {
+        incarnation: hello.incarnation,
+        // Where they have none in common the hello was refused.
+        version: (hello.versions.newest_common(WIRE_VERSIONS)).unwrap_or(WIRE_VERSIONS.min),
+    };
+    Ok((greeted, proved))
+}

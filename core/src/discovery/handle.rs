@@ -1,0 +1,406 @@
+//! The public handle of discovery.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use smalti_base::id::{PeerId, Tag};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::PeerAddr;
+use smalti_discovery::tickets::{Marks, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass};
+use smalti_discovery::{
+    Catalog, Command, EntryError, Event, LocalChange, OneOrMany, PeerEntry, RequestError,
+    SignedPeerEntry, VerifiedEntry,
+};
+use tokio::sync::{broadcast, mpsc, oneshot};
+
+use super::renewal::{self, RenewalError};
+use super::wallet::{self, Audience, NotTaken, Wallet};
+use super::worker::Event as WorkerEvent;
+use crate::connections::{Connections, LinkError};
+use crate::task::Tasks;
+use crate::task::events::{EventsLagged, listen};
+use crate::watch;
+
+/// Finds the peers of a node. A clone is the same discovery.
+#[derive(Clone)]
+pub struct Discovery(Arc<Parts>);
+
+/// The parts of the handle.
+pub(super) struct Parts {
+    pub(super) local: PeerId,
+    pub(super) tasks: Tasks,
+    pub(super) connections: Connections,
+    pub(super) requests: mpsc::Sender<WorkerEvent>,
+    pub(super) catalog: watch::Receiver<Catalog>,
+    pub(super) notices: broadcast::WeakSender<Event>,
+    pub(super) clock: ClockNews,
+    /// The node's tickets.
+    pub(super) wallet: Wallet,
+}
+
+/// By how much the node's clock was found to be behind, and when.
+pub(super) type ClockNews = Arc<Mutex<Option<(Instant, Duration)>>>;
+
+/// That a clock is behind is found anew each minute as long as it is so.
+const CLOCK_NEWS_HOLD: Duration = Duration::from_secs(150);
+
+/// Discovery cannot do what was asked.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// It was refused. Nothing has changed.
+    #[error(transparent)]
+    Refused(RequestError),
+    /// The entry is not signed by its peer, or is out of bounds. Nothing has changed.
+    #[error(transparent)]
+    Entry(#[from] EntryError),
+    /// There is no room for another ticket. Nothing has changed.
+    #[error(
+        "a node has {TICKETS_MAX} tickets of one class at most, of {TICKET_BYTES_MAX} bytes together, and as many classes: remove some first"
+    )]
+    TooManyTickets,
+    /// The node is shutting down.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+}
+
+impl From<RequestError> for Error {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::Left => Self::ShuttingDown,
+            error => Self::Refused(error),
+        }
+    }
+}
+
+impl Discovery {
+    pub(super) fn new(parts: Parts) -> Self {
+        Self(Arc::new(parts))
+    }
+
+    /// By how much this node's clock is behind those of most others, at least; zero where it is not.
+    pub(crate) fn clock_behind(&self) -> Duration {
+        let news = *self.0.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.0.tasks.runtime().now();
+        let latest = news.filter(|(at, _)| now.since(*at) < CLOCK_NEWS_HOLD);
+        latest.map_or(Duration::ZERO, |(_, behind)| behind)
+    }
+
+    /// What is known now: a snapshot that costs the same however large it is.
+    #[must_use]
+    pub fn catalog(&self) -> Catalog {
+        self.0.catalog.borrow().clone()
+    }
+
+    /// Watches the catalog.
+    #[must_use]
+    pub fn catalog_watch(&self) -> CatalogWatch {
+        CatalogWatch(self.0.catalog.clone())
+    }
+
+    /// What becomes known of peers from now on. See
+    /// [`events_backlog`](crate::discovery::ConfigBuilder::with_events_backlog).
+    #[must_use]
+    pub fn events(&self) -> Events {
+        Events(listen(&self.0.notices))
+    }
+
+    /// What this node says of itself.
+    #[must_use]
+    pub fn me(&self) -> Arc<PeerEntry> {
+        let catalog = self.0.catalog.borrow();
+        let entry = catalog
+            .local()
+            .expect("the machine's own entry is in its catalog from the start");
+        entry.entry().clone()
+    }
+
+    /// Joins the network through these peers too. Completes at once; the dialling goes on by itself.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`].
+    pub async fn dial<M>(&self, peers: impl OneOrMany<PeerAddr, M>) -> Result<(), Error> {
+        let mut list = Vec::new();
+        peers.append_to(&mut list);
+        self.request(Command::Dial(list)).await
+    }
+
+    /// Exchanges catalogs with `peer`. When it completes, both have what the other had.
+    ///
+    /// # Errors
+    /// [`Error`] where the peer cannot be reached or leaves off. What had come by then is kept.
+    pub async fn sync_with(&self, peer: impl Into<PeerAddr>) -> Result<(), Error> {
+        self.request(Command::SyncWith(peer.into())).await
+    }
+
+    /// Adds tags to what this node says of itself, and announces it at once.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] where there are too many.
+    pub async fn add_tags<M>(&self, tags: impl OneOrMany<Tag, M>) -> Result<(), Error> {
+        let mut list = Vec::new();
+        tags.append_to(&mut list);
+        self.change(LocalChange::AddTags(list)).await
+    }
+
+    /// Removes tags from what this node says of itself, and announces it at once.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`].
+    pub async fn remove_tags<M>(&self, tags: impl OneOrMany<Tag, M>) -> Result<(), Error> {
+        let mut list = Vec::new();
+        tags.append_to(&mut list);
+        self.change(LocalChange::RemoveTags(list)).await
+    }
+
+    /// Gives this node a ticket besides those that it has, which it shows to all peers that ask. Add tickets before you join what asks for them.
+    ///
+    /// A ticket that any node could use must not be seen by others: see [`add_ticket_for`](Self::add_ticket_for).
+    ///
+    /// # Errors
+    /// [`Error::TooManyTickets`].
+    pub async fn add_ticket(&self, ticket: impl Into<Ticket> + Send) -> Result<(), Error> {
+        self.put_ticket(ticket.into(), None, None).await
+    }
+
+    /// Like [`add_ticket`](Self::add_ticket), for a ticket that only those peers are shown of which `is_shown_to` says so.
+    ///
+    /// # Errors
+    /// As [`add_ticket`](Self::add_ticket).
+    pub async fn add_ticket_for(
+        &self,
+        ticket: impl Into<Ticket> + Send,
+        is_shown_to: impl Fn(&PeerId) -> bool + Send + Sync + 'static,
+    ) -> Result<(), Error> {
+        let audience = Arc::new(is_shown_to);
+        self.put_ticket(ticket.into(), Some(audience), None).await
+    }
+
+    /// Fetches a ticket by `fetch` and adds it, and fetches another each time that two thirds of its life are over, which takes the place of the one before. A
+    /// renewal that fails is tried for again after 1 s, and then less and less often, at least once a minute. It ends with the node, with a ticket that never expires, and when
+    /// the ticket is [removed](Self::remove_ticket). When a ticket expires is what [`Ticket::expiring_at`] says of it: without that it never does, and is never renewed.
+    ///
+    /// # Errors
+    /// [`RenewalError`] where the first ticket cannot be had. Nothing goes on then.
+    pub async fn renew_ticket<F, T, E>(&self, fetch: F) -> Result<(), RenewalError>
+    where
+        F: FnMut() -> T + Send + 'static,
+        T: Future<Output = Result<Ticket, E>> + Send + 'static,
+        E: std::fmt::Display + Send + 'static,
+    {
+        renewal::begin(self.clone(), self.0.tasks.clone(), fetch).await
+    }
+
+    /// Takes a ticket away from this node. What peers let it into by this ticket alone ends.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`].
+    pub async fn remove_ticket(&self, ticket: &Ticket) -> Result<(), Error> {
+        self.wallet().remove(ticket.class, |held| held == ticket);
+        self.announce_tickets().await
+    }
+
+    /// Takes all tickets of a class away from this node.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`].
+    pub async fn remove_tickets_of(&self, class: TicketClass) -> Result<(), Error> {
+        self.wallet().remove(class, |_| true);
+        self.announce_tickets().await
+    }
+
+    /// Asks a peer for the tickets of a class that it shows to this node. Nobody has judged them.
+    ///
+    /// # Errors
+    /// [`LinkError`] where the peer cannot be reached or does not answer.
+    pub async fn tickets_of(
+        &self,
+        peer: PeerId,
+        class: TicketClass,
+    ) -> Result<Vec<Bytes>, LinkError> {
+        wallet::ask(&self.0.connections, peer, class).await
+    }
+
+    /// Takes in an entry that came another way than by the network, and passes it on.
+    ///
+    /// # Errors
+    /// [`Error`] where its signature is wrong, or where it would be refused from a peer.
+    pub async fn feed(&self, entry: SignedPeerEntry) -> Result<(), Error> {
+        let entry: VerifiedEntry = entry.verify()?;
+        self.request(Command::Feed(entry)).await
+    }
+
+    /// Puts in an entry that nobody signed. It stays on this node, and yields to what the peer says itself.
+    ///
+    /// Where nothing was heard of the peer yet, this node also joins the network through it, as by [`dial`](Self::dial).
+    ///
+    /// # Errors
+    /// [`Error::Refused`] where it is out of bounds or there are too many.
+    pub async fn insert(&self, entry: PeerEntry) -> Result<(), Error> {
+        self.request(Command::Insert(entry)).await
+    }
+
+    /// Forgets a peer, until it announces itself again.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`].
+    pub async fn remove(&self, peer: PeerId) -> Result<(), Error> {
+        self.request(Command::Remove(peer)).await
+    }
+
+    /// Forgets all entries that nobody signed.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`].
+    pub async fn clear_unsigned(&self) -> Result<(), Error> {
+        self.request(Command::ClearUnsigned).await
+    }
+
+    /// This node's id.
+    #[must_use]
+    pub fn local_id(&self) -> PeerId {
+        self.0.local
+    }
+
+    /// Changes what this node says of itself, for the other subsystems.
+    pub(crate) async fn change(&self, change: LocalChange) -> Result<(), Error> {
+        self.request(Command::Local(change)).await
+    }
+
+    /// The tickets of this node.
+    pub(crate) fn wallet(&self) -> &Wallet {
+        &self.0.wallet
+    }
+
+    /// Puts a ticket in the place of `former`.
+    pub(crate) async fn replace_ticket(
+        &self,
+        former: &Ticket,
+        ticket: Ticket,
+    ) -> Result<(), Error> {
+        self.put_ticket(ticket, None, Some(former)).await
+    }
+
+    async fn put_ticket(
+        &self,
+        ticket: Ticket,
+        audience: Option<Audience>,
+        former: Option<&Ticket>,
+    ) -> Result<(), Error> {
+        let put = self.wallet().put(ticket.clone(), audience, former);
+        match put {
+            Ok(()) => {}
+            Err(NotTaken::Full) => return Err(Error::TooManyTickets),
+            // The application has taken it away meanwhile, and the new one with it.
+            Err(NotTaken::Gone) => return Ok(()),
+        }
+        let announced = self.announce_tickets().await;
+        if announced.is_err() {
+            self.wallet().remove(ticket.class, |held| *held == ticket);
+        }
+        announced
+    }
+
+    /// Has the catalog say which tickets there are.
+    async fn announce_tickets(&self) -> Result<(), Error> {
+        loop {
+            let marks = self.wallet().marks();
+            let change = LocalChange::extension(Marks::EXTENSION, marks.to_bytes());
+            self.change(change).await?;
+            // Else another change has come between, which may have been announced before this one.
+            if self.wallet().marks() == marks {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Tells those that listen to the node's events.
+    pub(crate) fn notify(&self, event: Event) {
+        if let Some(notices) = self.0.notices.upgrade() {
+            // Fails only where nobody listens.
+            let _ = notices.send(event);
+        }
+    }
+
+    /// Tells the network that this node leaves; completes when its neighbours have been told.
+    pub(crate) async fn leave(&self) {
+        // Where the worker has ended, it has left already.
+        let _ = self.request(Command::Leave).await;
+        self.0.tasks.ended().await;
+    }
+
+    /// Cancellation safe in that the request is made, or is not; it is carried out also where nobody waits.
+    async fn request(&self, command: Command) -> Result<(), Error> {
+        let (reply, result) = oneshot::channel();
+        let request = WorkerEvent::Request { command, reply };
+        self.0
+            .requests
+            .send(request)
+            .await
+            .map_err(|_| Error::ShuttingDown)?;
+        Ok(result.await.map_err(|_| Error::ShuttingDown)??)
+    }
+}
+
+impl std::fmt::Debug for Discovery {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Discovery")
+            .field("local", &self.0.local)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Watches the catalog: sees the newest state, not every state.
+#[derive(Clone, Debug)]
+pub struct CatalogWatch(watch::Receiver<Catalog>);
+
+impl CatalogWatch {
+    /// The catalog as it is now.
+    #[must_use]
+    pub fn current(&self) -> Catalog {
+        self.0.borrow().clone()
+    }
+
+    /// Completes when the catalog has changed since this watch last saw it, and gives it. Cancellation safe.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`] once it will not change any more.
+    pub async fn changed(&mut self) -> Result<Catalog, Error> {
+        self.0.changed().await.map_err(|_| Error::ShuttingDown)?;
+        Ok(self.0.borrow_and_update().clone())
+    }
+
+    /// Completes when `condition` holds of the catalog, and gives it. Cancellation safe.
+    ///
+    /// # Errors
+    /// [`Error::ShuttingDown`] once it will not change any more.
+    pub async fn wait_for(
+        &mut self,
+        condition: impl FnMut(&Catalog) -> bool,
+    ) -> Result<Catalog, Error> {
+        let catalog = self
+            .0
+            .wait_for(condition)
+            .await
+            .map_err(|_| Error::ShuttingDown)?;
+        Ok(catalog.clone())
+    }
+}
+
+/// What becomes known of peers, in order.
+#[derive(Debug)]
+pub struct Events(broadcast::Receiver<Event>);
+
+impl Events {
+    /// The next event, or `None` once the node has shut down. Cancellation safe.
+    ///
+    /// # Errors
+    /// [`EventsLagged`] in the place of events that were dropped; the next call goes on with the oldest kept.
+    pub async fn recv(&mut self) -> Result<Option<Event>, EventsLagged> {
+        match self.0.recv().await {
+            Ok(event) => Ok(Some(event)),
+            Err(broadcast::error::RecvError::Closed) => Ok(None),
+            Err(broadcast::error::RecvError::Lagged(count)) => Err(EventsLagged(count)),
+        }
+    }
+}

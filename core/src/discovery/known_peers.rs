@@ -1,0 +1,200 @@
+//! Where peers were when the node last ran, kept in its data directory.
+//!
+//! A node whose bootstrap peers are gone finds the others again by it. It is only a hint of whom to dial: a peer
+//! proves its key as always. So a file that cannot be read or written costs the hint, and nothing else.
+
+use std::sync::Arc;
+
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::PeerAddr;
+use smalti_discovery::Catalog;
+use tokio_util::sync::CancellationToken;
+
+use super::Discovery;
+use crate::runtime::{Disk, Runtime};
+use crate::store::text_file;
+use crate::task::Tasks;
+
+/// The file. Each line has one peer.
+const NAME: &str = "peers";
+/// The most peers that are kept.
+const PEERS_MAX: usize = 64;
+/// The least time between two writes.
+const WRITE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The peers that the file names; none where there is no file, or none that can be read.
+pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>) -> Vec<PeerAddr> {
+    let text = text_file::read(runtime, disk, NAME).await;
+    let peers = text.lines().filter_map(|line| line.parse().ok());
+    peers.take(PEERS_MAX).collect()
+}
+
+/// Keeps the file up to date while the node runs.
+pub(crate) struct KnownPeers {
+    tasks: Tasks,
+    closing: CancellationToken,
+}
+
+impl KnownPeers {
+    /// Begins with what the file names.
+    pub(crate) fn start(
+        tasks: &Tasks,
+        disk: Arc<dyn Disk>,
+        known: Vec<PeerAddr>,
+        discovery: &Discovery,
+    ) -> Self {
+        let tasks = tasks.child();
+        let closing = CancellationToken::new();
+        let keeper = Keeper {
+            runtime: tasks.runtime().clone(),
+            disk,
+            known,
+            local: discovery.local_id(),
+        };
+        let run = keeper.run(discovery.clone(), closing.clone());
+        // It ends by itself: a write under way holds the data directory.
+        tasks.spawn_until_done("keep known peers", run);
+        Self { tasks, closing }
+    }
+
+    /// Writes what is known now for the last time, from the call on.
+    pub(crate) fn close(&self) {
+        self.closing.cancel();
+    }
+
+    /// Completes when the file is written and the data directory is let go of.
+    pub(crate) async fn closed(&self) {
+        self.tasks.ended().await;
+    }
+}
+
+struct Keeper {
+    runtime: Arc<dyn Runtime>,
+    disk: Arc<dyn Disk>,
+    /// What the file names.
+    known: Vec<PeerAddr>,
+    local: PeerId,
+}
+
+impl Keeper {
+    async fn run(mut self, discovery: Discovery, closing: CancellationToken) {
+        let mut watch = discovery.catalog_watch();
+        loop {
+            let next = async {
+                if watch.changed().await.is_err() {
+                    // The node shuts down.
+                    std::future::pending::<()>().await;
+                }
+            };
+            crate::select! {
+                () = closing.cancelled() => break,
+                () = next => {},
+            }
+            self.save(&watch.current()).await;
+            let written = self.runtime.now();
+            let pause = self
+                .runtime
+                .sleep_until(written + WRITE_INTERVAL, "known peers");
+            crate::select! {
+                () = closing.cancelled() => break,
+                () = pause => {},
+            }
+        }
+        self.save(&watch.current()).await;
+    }
+
+    async fn save(&mut self, catalog: &Catalog) {
+        let known = renewed(&self.known, catalog, self.local);
+        if known == self.known {
+            return;
+        }
+        let text: String = known.iter().map(|peer| format!("{peer}\n")).collect();
+        if text_file::write(&*self.runtime, self.disk.clone(), NAME, text).await {
+            self.known = known;
+        }
+    }
+}
+
+/// The peers to be kept: first those that are there, then those that were.
+///
+/// In a large network each node keeps those whose ids follow its own in the circle of ids. Where all nodes restart at
+/// once, whom they dial then connects them all, which the same few peers, kept by everyone, would not if they are gone.
+fn renewed(known: &[PeerAddr], catalog: &Catalog, local: PeerId) -> Vec<PeerAddr> {
+    let following = catalog.signed_peers().filter(|peer| *peer.id() > local);
+    let others = catalog.signed_peers().filter(|peer| *peer.id() < local);
+    let present = following.chain(others).map(|peer| peer.address());
+    let present = present.filter(|peer| !peer.addresses.is_empty());
+    let mut peers: Vec<_> = present.take(PEERS_MAX).collect();
+    for former in known {
+        if peers.len() < PEERS_MAX && peers.iter().all(|peer| peer.id != former.id) {
+            peers.push(former.clone());
+        }
+    }
+    peers
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+    use rand_chacha::ChaCha8Rng;
+    use smalti_base::Machine;
+    use smalti_base::id::{Incarnation, NetworkId, SecretKey};
+    use smalti_base::time::{Instant, WallTime};
+    use smalti_discovery::{Command, Config, Identity, Input, RequestId};
+
+    use super::*;
+
+    fn node(index: u16) -> smalti_discovery::Discovery {
+        let identity = Identity {
+            network: NetworkId::from("test"),
+            secret_key: SecretKey::from(index.to_string().as_str()),
+            incarnation: Incarnation::from_bytes([1; 16]),
+            addresses: vec![([10, 0, 0, 1], 1_000 + index).into()],
+            wall: WallTime::default(),
+        };
+        let rng = ChaCha8Rng::seed_from_u64(1);
+        smalti_discovery::Discovery::new(Instant::ZERO, identity, Config::default(), rng)
+    }
+
+    /// Node 0, which knows these others.
+    fn knowing(others: impl Iterator<Item = u16>) -> smalti_discovery::Discovery {
+        let mut knowing = node(0);
+        for index in others {
+            let input = Input::Request {
+                request: RequestId(index.into()),
+                command: Command::Feed(node(index).local().clone()),
+            };
+            knowing.handle(Instant::ZERO, input);
+            while knowing.poll_output().is_some() {}
+        }
+        knowing
+    }
+
+    #[test]
+    fn of_many_peers_those_are_kept_whose_ids_follow() {
+        let count = PEERS_MAX as u16 + 20;
+        let node_0 = knowing(1..=count);
+        let local = *node_0.local().id();
+        let kept = renewed(&[], node_0.catalog(), local);
+        let mut all: Vec<_> = (1..=count)
+            .map(|index| node(index).local().address())
+            .collect();
+        all.sort_by_key(|peer| (peer.id < local, peer.id));
+        assert_eq!(kept, all[..PEERS_MAX]);
+    }
+
+    #[test]
+    fn peers_that_are_gone_are_kept_behind_those_that_are_there() {
+        let former: Vec<_> = (1..=PEERS_MAX as u16)
+            .map(|index| node(index).local().address())
+            .collect();
+        let node_0 = knowing([5, 1_000].into_iter());
+        let kept = renewed(&former, node_0.catalog(), *node_0.local().id());
+        assert_eq!(kept.len(), PEERS_MAX);
+        let there = [5, 1_000].map(|index| node(index).local().address());
+        assert!(there.iter().all(|peer| kept[..2].contains(peer)));
+        let others = former.iter().filter(|peer| !there.contains(peer));
+        assert!(kept[2..].iter().eq(others.take(PEERS_MAX - 2)));
+    }
+}

@@ -1,0 +1,25 @@
+//! The other nodes of the network, and what they offer.
+
+// Discovery on a node: the worker that runs the machine, and the handle.
+
+mod handle;
+pub(crate) mod known_peers;
+mod links;
+mod renewal;
+mod sessions;
+pub(crate) mod wallet;
+mod worker;
+
+pub use handle::{CatalogWatch, Discovery, Error, Events};
+pub(crate) use links::Gossip;
+pub use renewal::RenewalError;
+pub(crate) use sessions::CatalogSync;
+pub use smalti_base::wire::{HostAddr, PeerAddr};
+pub use smalti_discovery::{
+    BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryVersion, Event,
+    GroupInfo, PeerEntry, PeerInfo, RequestError, SignedPeerEntry, StreamInfo, SyncFailure,
+    VerifiedEntry,
+};
+pub(crate) use worker::{Listeners, start};
+
+pub use crate::task::events::EventsLagged;

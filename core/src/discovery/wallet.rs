@@ -1,0 +1,207 @@
+//! The node's own tickets, and how they are shown and asked for.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
+use smalti_discovery::tickets::{
+    MESSAGE_LEN_MAX, Mark, Marks, Message, TICKET_BYTES_MAX, TICKETS_ALPN, TICKETS_MAX, Ticket,
+    TicketClass,
+};
+use tokio::sync::Semaphore;
+
+use crate::connections::link::{Link, Protocol};
+use crate::connections::{Connections, LinkError, Listener};
+use crate::task::Tasks;
+
+/// So many peers are shown tickets at a time.
+const ASKING_MAX: usize = 1_024;
+/// A peer that has not asked, or not read the answer, after this is not waited for.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The protocol by which tickets are shown.
+pub(crate) struct Showing;
+
+impl Protocol for Showing {
+    const ALPN: Alpn = TICKETS_ALPN;
+    const MESSAGE_LEN_MAX: usize = MESSAGE_LEN_MAX;
+    type Message = Message;
+}
+
+/// Says to whom a ticket is shown.
+pub(crate) type Audience = Arc<dyn Fn(&PeerId) -> bool + Send + Sync>;
+
+struct Held {
+    ticket: Ticket,
+    /// Another each time that a ticket is added, so that peers ask again that were not shown it before.
+    number: u64,
+    /// `None`: to everybody.
+    audience: Option<Audience>,
+}
+
+/// Why a ticket is not taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NotTaken {
+    /// There are too many tickets, or too large ones.
+    Full,
+    /// The one that it should take the place of is gone.
+    Gone,
+}
+
+/// The tickets that the node holds. A clone is the same.
+#[derive(Clone)]
+pub(crate) struct Wallet(Arc<Inner>);
+
+struct Inner {
+    /// Drawn at random for this run.
+    run: [u8; 16],
+    tickets: Mutex<BTreeMap<TicketClass, Vec<Held>>>,
+    added: AtomicU64,
+}
+
+impl Wallet {
+    pub(crate) fn new(seed: [u8; 32]) -> Self {
+        let mut run = [0; 16];
+        run.copy_from_slice(&seed[..16]);
+        let (tickets, added) = (Mutex::default(), AtomicU64::new(0));
+        Self(Arc::new(Inner {
+            run,
+            tickets,
+            added,
+        }))
+    }
+
+    /// Adds a ticket, in the place of `former` where there is one.
+    pub(crate) fn put(
+        &self,
+        ticket: Ticket,
+        audience: Option<Audience>,
+        former: Option<&Ticket>,
+    ) -> Result<(), NotTaken> {
+        let mut tickets = self.lock();
+        if let Some(former) = former {
+            let of_class = tickets.get(&former.class).into_iter().flatten();
+            if !of_class.into_iter().any(|held| held.ticket == *former) {
+                return Err(NotTaken::Gone);
+            }
+        }
+        if tickets.len() >= TICKETS_MAX && !tickets.contains_key(&ticket.class) {
+            return Err(NotTaken::Full);
+        }
+        let stays = |held: &Held| Some(&held.ticket) != former && held.ticket != ticket;
+        let others = tickets.get(&ticket.class).into_iter().flatten();
+        let others = others.filter(|held| stays(held));
+        let sizes: Vec<usize> = others.map(|held| held.ticket.data.len()).collect();
+        let bytes = sizes.iter().sum::<usize>() + ticket.data.len();
+        if sizes.len() >= TICKETS_MAX || bytes > TICKET_BYTES_MAX {
+            return Err(NotTaken::Full);
+        }
+        let of_class = tickets.entry(ticket.class).or_default();
+        of_class.retain(stays);
+        let number = self.0.added.fetch_add(1, Ordering::Relaxed);
+        of_class.push(Held {
+            ticket,
+            number,
+            audience,
+        });
+        Ok(())
+    }
+
+    /// Removes the tickets of a class of which `is_removed` says so.
+    pub(crate) fn remove(&self, class: TicketClass, is_removed: impl Fn(&Ticket) -> bool) {
+        let mut tickets = self.lock();
+        if let Some(of_class) = tickets.get_mut(&class) {
+            of_class.retain(|held| !is_removed(&held.ticket));
+            if of_class.is_empty() {
+                tickets.remove(&class);
+            }
+        }
+    }
+
+    pub(crate) fn holds(&self, ticket: &Ticket) -> bool {
+        let tickets = self.lock();
+        let mut of_class = tickets.get(&ticket.class).into_iter().flatten();
+        of_class.any(|held| held.ticket == *ticket)
+    }
+
+    /// What the catalog is to say of the tickets.
+    pub(crate) fn marks(&self) -> Marks {
+        let tickets = self.lock();
+        let marks = tickets.iter().map(|(class, held)| {
+            let data = held.iter().map(|held| (held.number, &held.ticket.data));
+            (*class, Mark::of(&self.0.run, data))
+        });
+        marks.fold(Marks::default(), |all, (class, mark)| {
+            all.with(class, Some(mark))
+        })
+    }
+
+    /// The tickets that `peer` is shown when it asks.
+    pub(crate) fn shown_to(&self, peer: &PeerId, class: TicketClass) -> Vec<Bytes> {
+        let tickets = self.lock();
+        let of_class = tickets.get(&class).into_iter().flatten();
+        let shown = of_class.filter(|it| it.audience.as_ref().is_none_or(|shows| shows(peer)));
+        shown.map(|held| held.ticket.data.clone()).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<TicketClass, Vec<Held>>> {
+        // Every change is whole when the lock is released, also by a panic.
+        self.0
+            .tickets
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Shows the node's tickets to peers that ask, for as long as it runs.
+pub(crate) async fn serve(tasks: Tasks, wallet: Wallet, mut listener: Listener<Showing>) {
+    let turns = Arc::new(Semaphore::new(ASKING_MAX));
+    while let Some(link) = listener.accept().await {
+        // A peer that asks beyond that is told nothing, and asks again.
+        let Ok(turn) = turns.clone().try_acquire_owned() else {
+            continue;
+        };
+        let (timer, wallet) = (tasks.clone(), wallet.clone());
+        tasks.spawn("show tickets", async move {
+            let showing = show(link, wallet);
+            timer
+                .timeout(ANSWER_TIMEOUT, "showing of tickets", showing)
+                .await;
+            drop(turn);
+        });
+    }
+}
+
+async fn show(mut link: Link<Showing>, wallet: Wallet) {
+    let Ok(Some(Message::Ask(class))) = link.recv().await else {
+        return;
+    };
+    let peer = link.peer();
+    let tickets = wallet.shown_to(&peer, class);
+    let (mut sender, _receiver) = link.split();
+    if let Err(error) = sender.send(&Message::Show(tickets)).await {
+        tracing::debug!(peer = %peer.short(), %error, "a peer was not shown the tickets that it has asked for");
+        return;
+    }
+    sender.finish();
+    // The connection is kept until the answer is there. An error means that nobody waits for it.
+    let _ = sender.stopped().await;
+}
+
+/// Asks `peer` for its tickets of a class.
+pub(crate) async fn ask(
+    connections: &Connections,
+    peer: PeerId,
+    class: TicketClass,
+) -> Result<Vec<Bytes>, LinkError> {
+    let mut link = connections.open::<Showing>(peer).await?;
+    link.send(&Message::Ask(class)).await?;
+    match link.recv().await? {
+        Some(Message::Show(tickets)) if tickets.len() <= TICKETS_MAX => Ok(tickets),
+        Some(_) | None => Err(LinkError::Unanswered { peer }),
+    }
+}

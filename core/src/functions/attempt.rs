@@ -1,0 +1,133 @@
+//! One attempt of a call, at one handler.
+
+use bytes::Bytes;
+use smalti_base::id::Incarnation;
+use smalti_messaging::datum::{Datum, DecodeError};
+use smalti_messaging::functions::{Call, Message, PAYLOAD_LEN_MAX, Refusal, Types};
+
+use super::handle::Calls;
+use crate::connections::LinkError;
+use crate::connections::link::{Link, LinkReceiver, LinkSender};
+
+/// The answer of a handler to a call.
+pub(super) enum Answer {
+    /// It has not begun.
+    Refused(Refusal),
+    /// A reply, and whether more may follow.
+    Reply(Bytes, bool),
+    /// The application's error, after which nothing follows.
+    Failed(Bytes),
+    /// No more replies follow.
+    End,
+    /// The function has run, and there is no reply.
+    NoReply,
+}
+
+/// A call that a handler has.
+pub(super) struct Sent {
+    /// Dropping it tells the handler that nobody waits any more.
+    receiver: LinkReceiver<Calls>,
+    sender: LinkSender<Calls>,
+    /// The handler's types, where they are others.
+    types: Option<Types>,
+    /// The message that has come, but for its payload.
+    begun: Option<Message>,
+}
+
+impl Sent {
+    /// Hands a call to a handler. Where that fails the function cannot have run: the request is not whole there.
+    pub(super) async fn by(
+        link: Link<Calls>,
+        call: Call,
+        request: Bytes,
+    ) -> Result<Self, LinkError> {
+        let (mut sender, mut receiver) = link.split();
+        sender.queue(&Message::Call(Box::new(call)))?;
+        let begun = crate::select! {
+            sent = sender.send_payload(request, PAYLOAD_LEN_MAX) => {
+                match sent {
+                    Ok(()) => {
+                        sender.finish();
+                        None
+                    }
+                    // A handler that refuses the call reads no further.
+                    Err(error) => Some(receiver.recv().await.ok().flatten().ok_or(error)?),
+                }
+            },
+            answer = receiver.recv() => Some(answer?.ok_or(LinkError::Unanswered { peer: receiver.peer() })?),
+        };
+        if begun
+            .as_ref()
+            .is_some_and(|it| !matches!(it, Message::Refused(_)))
+        {
+            let error = "a handler answers a request that it does not have".to_owned();
+            return Err(receiver.violation(LinkError::Violation(error)));
+        }
+        Ok(Self {
+            receiver,
+            sender,
+            types: None,
+            begun,
+        })
+    }
+
+    /// The run of the node that has it.
+    pub(super) fn run(&self) -> Incarnation {
+        self.sender.incarnation()
+    }
+
+    /// The handler's next answer. Cancellation safe.
+    pub(super) async fn answer(&mut self) -> Result<Answer, LinkError> {
+        loop {
+            let peer = self.receiver.peer();
+            let message = match self.begun.clone() {
+                Some(begun) => begun,
+                None => self
+                    .receiver
+                    .recv()
+                    .await?
+                    .ok_or(LinkError::Unanswered { peer })?,
+            };
+            self.begun = Some(message.clone());
+            let answer = match message {
+                Message::Refused(refusal) => Answer::Refused(refusal),
+                Message::Described(types) => {
+                    self.types = Some(types);
+                    self.begun = None;
+                    continue;
+                }
+                Message::Item => Answer::Reply(self.payload().await?, true),
+                Message::Last => Answer::Reply(self.payload().await?, false),
+                Message::Failed => Answer::Failed(self.payload().await?),
+                Message::End => Answer::End,
+                Message::NoReply => Answer::NoReply,
+                Message::Call(_) => {
+                    let error = LinkError::Violation("a handler calls its caller".to_owned());
+                    return Err(self.receiver.violation(error));
+                }
+            };
+            self.begun = None;
+            return Ok(answer);
+        }
+    }
+
+    async fn payload(&mut self) -> Result<Bytes, LinkError> {
+        let payload = self.receiver.recv_payload(PAYLOAD_LEN_MAX).await?;
+        let peer = self.receiver.peer();
+        payload.ok_or(LinkError::Unanswered { peer })
+    }
+
+    pub(super) fn read_reply<R: Datum>(&self, bytes: Bytes) -> Result<R, DecodeError> {
+        match &self.types {
+            Some(types) => types.reply.read(bytes),
+            None => R::decode(bytes),
+        }
+    }
+
+    pub(super) fn read_error<E: Datum>(&self, bytes: Bytes) -> Result<E, DecodeError> {
+        match &self.types {
+            Some(types) => types.error.read(bytes),
+            None => E::decode(bytes),
+        }
+    }
+}

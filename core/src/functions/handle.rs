@@ -1,0 +1,283 @@
+//! The public handle of functions, and what a node serves.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use smalti_base::id::{Digest, FunctionId};
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
+use smalti_discovery::LocalChange;
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::outcomes::Outcomes;
+use smalti_messaging::functions::{
+    CALL_LEN_MAX, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, Offered, Refusal,
+};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::caller::CallerBuilder;
+use super::error::HandlerError;
+use super::handler::HandlerBuilder;
+use super::serving::{Awaited, Incoming, Serve};
+use crate::connections::link::{Link, Protocol};
+use crate::connections::{Connections, Listener};
+use crate::discovery::{Discovery, Error as DiscoveryError};
+use crate::meters::{FunctionMeters, FunctionMetrics};
+use crate::task::Tasks;
+use crate::tickets::Gates;
+
+/// The pause after the catalog has not taken what the node serves.
+const ANNOUNCE_AGAIN_AFTER: Duration = Duration::from_secs(5);
+/// How long a peer is given to say what it calls.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The protocol between callers and handlers.
+pub(crate) struct Calls;
+
+impl Protocol for Calls {
+    const ALPN: Alpn = FUNCTIONS_ALPN;
+    const MESSAGE_LEN_MAX: usize = CALL_LEN_MAX;
+    type Message = Message;
+}
+
+/// Serves functions, and calls those of other nodes. A clone is the same node's.
+#[derive(Clone)]
+pub struct Functions(pub(super) Arc<Shared>);
+
+pub(super) struct Shared {
+    pub(super) tasks: Tasks,
+    pub(super) connections: Connections,
+    pub(super) discovery: Discovery,
+    pub(super) gates: Gates,
+    pub(super) meters: FunctionMeters,
+    registry: Mutex<Registry>,
+    /// Told when what is announced may not be what is served.
+    changed: Notify,
+    pub(super) shutdown: CancellationToken,
+}
+
+#[derive(Default)]
+struct Registry {
+    served: BTreeMap<FunctionId, Registered>,
+    /// Where a handler takes the place of another, it knows what that has done.
+    outcomes: BTreeMap<FunctionId, Arc<Mutex<Outcomes<Awaited>>>>,
+    generations: u64,
+}
+
+struct Registered {
+    schema: Digest,
+    server: Arc<dyn Serve>,
+    generation: u64,
+}
+
+/// What the functions of a node rest on.
+pub(crate) struct Foundation<'a> {
+    pub(crate) tasks: &'a Tasks,
+    pub(crate) connections: &'a Connections,
+    pub(crate) discovery: &'a Discovery,
+    pub(crate) gates: &'a Gates,
+    pub(crate) listener: Listener<Calls>,
+}
+
+/// Starts to take calls. Nothing is served yet.
+pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
+    let functions = Functions(Arc::new(Shared {
+        tasks: foundation.tasks.child(),
+        connections: foundation.connections.clone(),
+        discovery: foundation.discovery.clone(),
+        gates: foundation.gates.clone(),
+        meters: FunctionMeters::default(),
+        registry: Mutex::default(),
+        changed: Notify::new(),
+        shutdown: CancellationToken::new(),
+    }));
+    let tasks = foundation.tasks;
+    tasks.spawn(
+        "accept calls",
+        functions.clone().accept(foundation.listener),
+    );
+    tasks.spawn("announce functions", functions.clone().announce());
+    functions
+}
+
+impl Functions {
+    /// Prepares to serve a function. [`function!`](crate::function) declares functions so that both sides agree.
+    pub fn handler<Q: Datum, R: Datum, E: Datum>(
+        &self,
+        function: impl Into<FunctionId>,
+    ) -> HandlerBuilder<Q, R, E> {
+        HandlerBuilder::new(self.clone(), function.into())
+    }
+
+    /// Prepares to call a function that other nodes serve. A node does not call itself.
+    pub fn caller<Q: Datum, R: Datum, E: Datum>(
+        &self,
+        function: impl Into<FunctionId>,
+    ) -> CallerBuilder<Q, R, E> {
+        CallerBuilder::new(self.clone(), function.into())
+    }
+
+    /// The functions that this node serves, in ascending order.
+    #[must_use]
+    pub fn served(&self) -> Vec<FunctionId> {
+        self.registry().served.keys().copied().collect()
+    }
+
+    /// What was counted of the node's functions.
+    pub(crate) fn metrics(&self) -> Vec<FunctionMetrics> {
+        self.0.meters.read()
+    }
+
+    /// Serves a function from now on; gives what ends that.
+    pub(super) fn enter(
+        &self,
+        function: FunctionId,
+        schema: Digest,
+        server: Arc<dyn Serve>,
+    ) -> Result<u64, HandlerError> {
+        if self.0.shutdown.is_cancelled() {
+            return Err(HandlerError::ShuttingDown);
+        }
+        let mut registry = self.registry();
+        if registry.served.contains_key(&function) {
+            return Err(HandlerError::AlreadyServed(function));
+        }
+        if registry.served.len() >= FUNCTIONS_MAX {
+            return Err(HandlerError::TooMany);
+        }
+        registry.generations += 1;
+        let generation = registry.generations;
+        let registered = Registered {
+            schema,
+            server,
+            generation,
+        };
+        registry.served.insert(function, registered);
+        drop(registry);
+        self.0.changed.notify_one();
+        Ok(generation)
+    }
+
+    /// What the calls with a key have come to.
+    pub(super) fn outcomes(&self, function: FunctionId) -> Arc<Mutex<Outcomes<Awaited>>> {
+        let new = || Arc::new(Mutex::new(Outcomes::new(self.0.connections.incarnation())));
+        let mut registry = self.registry();
+        registry
+            .outcomes
+            .entry(function)
+            .or_insert_with(new)
+            .clone()
+    }
+
+    pub(super) fn exit(&self, function: FunctionId, generation: u64) {
+        let mut registry = self.registry();
+        let served = registry.served.get(&function);
+        if served.is_some_and(|it| it.generation == generation) {
+            let removed = registry.served.remove(&function);
+            drop(registry);
+            // It may hold whatever the application has put into it.
+            drop(removed);
+            self.0.changed.notify_one();
+        }
+    }
+
+    fn registry(&self) -> MutexGuard<'_, Registry> {
+        // Every change is whole when the lock is released, also by a panic.
+        let registry = self.0.registry.lock();
+        registry.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes no more calls; completes when those that were begun are done.
+    pub(crate) async fn shut_down(&self) {
+        self.0.shutdown.cancel();
+        let served = std::mem::take(&mut self.registry().served);
+        drop(served);
+        self.0.tasks.ended().await;
+    }
+
+    /// Each connection has a limit of streams, which bounds what one peer can begin, and leaves the others theirs.
+    async fn accept(self, mut listener: Listener<Calls>) {
+        while let Some(link) = listener.accept().await {
+            let functions = self.clone();
+            self.0.tasks.spawn("serve a call", async move {
+                if let Some(incoming) = functions.read(link).await {
+                    functions.serve(incoming).await;
+                }
+            });
+        }
+    }
+
+    /// What the peer calls.
+    async fn read(&self, mut link: Link<Calls>) -> Option<Incoming> {
+        let tasks = &self.0.tasks;
+        let called = tasks.timeout(CALL_TIMEOUT, "what a peer calls", link.recv());
+        // Else it has broken the protocol, or left: the link has dealt with that.
+        let Some(Ok(Some(Message::Call(call)))) = called.await else {
+            return None;
+        };
+        let caller = link.peer();
+        let (sender, receiver) = link.split();
+        Some(Incoming {
+            caller,
+            call: *call,
+            sender,
+            receiver,
+        })
+    }
+
+    async fn serve(&self, incoming: Incoming) {
+        let server = {
+            let registry = self.registry();
+            let served = registry.served.get(&incoming.call.function);
+            served.map(|it| it.server.clone())
+        };
+        match server {
+            Some(server) => server.serve(incoming).await,
+            None => {
+                incoming
+                    .refuse(Refusal::UnknownFunction, &self.0.tasks)
+                    .await;
+            }
+        }
+    }
+
+    /// Keeps what the node says of itself in step with what it serves.
+    async fn announce(self) {
+        let mut announced = Offered::default();
+        loop {
+            self.0.changed.notified().await;
+            let served: Vec<_> = {
+                let registry = self.registry();
+                let served = registry.served.iter();
+                served
+                    .map(|(function, it)| (*function, it.schema))
+                    .collect()
+            };
+            let offered = Offered::new(served);
+            if offered == announced {
+                continue;
+            }
+            let change = LocalChange::extension(Offered::EXTENSION, offered.to_bytes());
+            match self.0.discovery.change(change).await {
+                Ok(()) => announced = offered,
+                Err(DiscoveryError::ShuttingDown) => return,
+                Err(error) => {
+                    tracing::warn!(%error, "functions cannot be announced, which is tried again");
+                    let runtime = self.0.tasks.runtime();
+                    let at = runtime.now() + ANNOUNCE_AGAIN_AFTER;
+                    runtime.sleep_until(at, "announcement of functions").await;
+                    self.0.changed.notify_one();
+                }
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Functions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Functions")
+            .field("served", &self.served())
+            .finish_non_exhaustive()
+    }
+}

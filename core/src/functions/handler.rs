@@ -1,0 +1,171 @@
+//! How a function is served, as applications say it.
+
+use std::future::Future;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_core::Stream;
+use smalti_base::id::{FunctionId, PeerId};
+use smalti_base::time::Instant;
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::Key;
+
+use super::error::HandlerError;
+use super::handle::Functions;
+use super::serving::{Server, Settings};
+use crate::tickets::{TicketValidator, Validators};
+
+/// Serves a function until it is dropped. Calls that were begun by then go on.
+#[must_use = "the function is served for as long as this is there"]
+pub struct Handler {
+    functions: Functions,
+    function: FunctionId,
+    generation: u64,
+}
+
+impl Handler {
+    /// The function.
+    #[must_use]
+    pub const fn function(&self) -> FunctionId {
+        self.function
+    }
+}
+
+impl Drop for Handler {
+    fn drop(&mut self) {
+        self.functions.exit(self.function, self.generation);
+    }
+}
+
+/// What a function is told of a call.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct CallContext {
+    /// The node that calls.
+    pub caller: PeerId,
+    /// When the caller gives up, by the [clock](crate::Network::clock) of this node. The function's future is dropped then, unless it runs [to the end](HandlerBuilder::to_the_end).
+    pub deadline: Instant,
+    /// How many earlier attempts were lost after a handler may have begun them. Refused attempts do not count.
+    pub attempt: u32,
+    /// The name that the caller has given it.
+    pub key: Option<Key>,
+}
+
+/// How a function is served. What is not set keeps its default.
+#[must_use = "nothing is served before `serve` is called"]
+pub struct HandlerBuilder<Q, R, E> {
+    functions: Functions,
+    function: FunctionId,
+    settings: Settings,
+    validators: Validators,
+    types: PhantomData<fn(Q) -> (R, E)>,
+}
+
+impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
+    pub(super) fn new(functions: Functions, function: FunctionId) -> Self {
+        Self {
+            functions,
+            function,
+            settings: Settings::default(),
+            validators: Validators::default(),
+            types: PhantomData,
+        }
+    }
+
+    /// Takes only calls of nodes that have a [ticket](crate::tickets) which `validator` takes; where this is called several times, a good ticket for each.
+    pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
+        self.validators.push(validator);
+        self
+    }
+
+    /// The most calls that run at a time. Default: 256.
+    pub const fn with_max_concurrent(mut self, calls: usize) -> Self {
+        self.settings.max_concurrent = calls;
+        self
+    }
+
+    /// The most calls that wait for their turn. Further ones are refused at once, and go to another handler. Default: 1,024.
+    pub const fn with_max_waiting(mut self, calls: usize) -> Self {
+        self.settings.max_waiting = calls;
+        self
+    }
+
+    /// Lets calls run to their end, also where the caller has given up or is gone. By default their future is dropped then, at the next point where it waits. Calls with a key
+    /// always run to their end, so that a repetition finds it.
+    pub const fn to_the_end(mut self) -> Self {
+        self.settings.runs_to_end = true;
+        self
+    }
+
+    /// Serves the function by `run`. Other nodes find it by the catalog, from now on until the [`Handler`] is dropped.
+    ///
+    /// # Errors
+    /// [`HandlerError`], for example where this node serves the function already.
+    pub fn serve<F, T>(self, run: F) -> Result<Handler, HandlerError>
+    where
+        F: Fn(Q, CallContext) -> T + Send + Sync + 'static,
+        T: Future<Output = Result<R, E>> + Send + 'static,
+    {
+        self.enter(false, move |request, call| One {
+            run: Some(Box::pin(run(request, call))),
+        })
+    }
+
+    /// Like [`serve`](Self::serve), for a function that gives several replies, one by one, up to the first error.
+    ///
+    /// # Errors
+    /// As [`serve`](Self::serve).
+    pub fn serve_many<F, S>(self, run: F) -> Result<Handler, HandlerError>
+    where
+        F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
+        S: Stream<Item = Result<R, E>> + Send + 'static,
+    {
+        self.enter(true, run)
+    }
+
+    fn enter<F, S>(self, gives_many: bool, run: F) -> Result<Handler, HandlerError>
+    where
+        F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
+        S: Stream<Item = Result<R, E>> + Send + 'static,
+    {
+        let Self {
+            functions,
+            function,
+            settings,
+            validators,
+            ..
+        } = self;
+        let gate = functions.0.gates.open(function.label(), validators);
+        let settings = Settings {
+            gives_many,
+            ..settings
+        };
+        let server = Server::new(&functions, function, settings, gate, run);
+        let schema = super::declare::schema::<Q, R, E>();
+        let generation = functions.enter(function, schema, server)?;
+        Ok(Handler {
+            functions,
+            function,
+            generation,
+        })
+    }
+}
+
+/// A single reply, as a stream.
+struct One<T> {
+    run: Option<Pin<Box<T>>>,
+}
+
+impl<T: Future> Stream for One<T> {
+    type Item = T::Output;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T::Output>> {
+        let Some(run) = &mut self.run else {
+            return Poll::Ready(None);
+        };
+        let output = ready!(run.as_mut().poll(cx));
+        self.run = None;
+        Poll::Ready(Some(output))
+    }
+}

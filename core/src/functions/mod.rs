@@ -1,0 +1,33 @@
+//! Calls from one node to another: request and reply, and jobs that are handed out.
+
+// Functions on a node: those that it serves, and calls of those that others serve.
+//
+// | file | what it does |
+// | --- | --- |
+// | `handle` | [`Functions`]: what is served, how that is announced, and how calls come in |
+// | `declare` | functions that are declared once and used by name |
+// | `handler` | how a function is served |
+// | `serving` | one call at its handler: whether there is room, its deadline, its replies |
+// | `caller` | how functions are called, and when a call is tried again |
+// | `attempt` | one attempt of a call |
+// | `dispatcher` | hands out jobs, each to one worker at a time |
+// | `error` | what can go wrong |
+
+mod attempt;
+mod caller;
+pub(crate) mod declare;
+mod dispatcher;
+mod error;
+mod handle;
+mod handler;
+mod serving;
+
+pub use caller::{Caller, CallerBuilder, Replies};
+pub use dispatcher::{DispatchError, Dispatcher, DispatcherBuilder};
+pub use error::{CallError, HandlerError, Never};
+pub use handle::Functions;
+pub(crate) use handle::{Calls, Foundation, start};
+pub use handler::{CallContext, Handler, HandlerBuilder};
+pub use smalti_messaging::functions::{Key, PAYLOAD_LEN_MAX, Refusal};
+
+pub use crate::admin::inspection::FunctionReport;

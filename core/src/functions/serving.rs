@@ -1,0 +1,536 @@
+//! One call at its handler: whether there is room for it, its deadline, and its replies.
+
+use std::any::Any;
+use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use futures_core::Stream;
+use futures_util::{StreamExt, stream};
+use smalti_base::id::{Digest, FunctionId, PeerId};
+use smalti_base::schema::Difference;
+use smalti_base::time::{Duration, Instant};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::outcomes::{Known, Outcomes};
+use smalti_messaging::functions::{
+    Call, Described, Key, Message, PAYLOAD_LEN_MAX, Refusal, Repeats, Types,
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::declare;
+use super::error::payload;
+use super::handle::{Calls, Functions};
+use super::handler::CallContext;
+use crate::connections::LinkError;
+use crate::connections::link::{LinkReceiver, LinkSender};
+use crate::meters::{FunctionMeter, Served};
+use crate::runtime::BoxFuture;
+use crate::task::Tasks;
+use crate::tickets::Gate;
+use crate::watch;
+
+/// The bytes of requests that a handler has at a time, in KiB.
+const REQUESTS_KIB: usize = 64 << 10;
+/// A call never runs longer, whatever its caller says.
+const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// A caller whose tickets are not known by then is sent elsewhere.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a caller is given to take the last that it is told.
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request or a reply must go over within this time, plus the time that its length takes at `TRANSFER_PER_SECOND`. Without a limit, one slow caller could hold the room of all others.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The lowest rate that is allowed for a request or a reply, in bytes per second.
+const TRANSFER_PER_SECOND: usize = 256 << 10;
+
+fn transfer_timeout(len: usize) -> Duration {
+    TRANSFER_TIMEOUT + Duration::from_secs((len / TRANSFER_PER_SECOND) as u64)
+}
+
+/// How a handler serves.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Settings {
+    pub(super) max_concurrent: usize,
+    pub(super) max_waiting: usize,
+    pub(super) runs_to_end: bool,
+    pub(super) gives_many: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            max_concurrent: 256,
+            max_waiting: 1_024,
+            runs_to_end: false,
+            gives_many: false,
+        }
+    }
+}
+
+/// A call that has come, but for its request.
+pub(super) struct Incoming {
+    pub(super) caller: PeerId,
+    pub(super) call: Call,
+    pub(super) sender: LinkSender<Calls>,
+    pub(super) receiver: LinkReceiver<Calls>,
+}
+
+impl Incoming {
+    /// Tells the caller that the function has not run.
+    pub(super) async fn refuse(self, refusal: Refusal, tasks: &Tasks) {
+        // It need not send the rest of its request.
+        drop(self.receiver);
+        refuse(self.sender, refusal, tasks).await;
+    }
+}
+
+async fn refuse(mut sender: LinkSender<Calls>, refusal: Refusal, tasks: &Tasks) {
+    let refused = Message::Refused(refusal);
+    // Where it cannot be told, it finds out by itself.
+    if let Some(Ok(())) = tasks
+        .timeout(FAREWELL_TIMEOUT, "refusal", sender.send(&refused))
+        .await
+    {
+        end(&mut sender, tasks).await;
+    }
+}
+
+/// Keeps the connection until the caller has all.
+async fn end(sender: &mut LinkSender<Calls>, tasks: &Tasks) {
+    sender.finish();
+    let _ = tasks
+        .timeout(FAREWELL_TIMEOUT, "end of a call", sender.stopped())
+        .await;
+}
+
+/// Serves calls of one function, whatever its types are.
+pub(super) trait Serve: Send + Sync {
+    /// Completes when the call is over.
+    fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()>;
+}
+
+/// Something that a caller is told, and the payload that follows.
+#[derive(Clone, Debug)]
+pub(super) struct Said {
+    message: Message,
+    payload: Option<Bytes>,
+}
+
+impl Said {
+    const NO_REPLY: Self = Self {
+        message: Message::NoReply,
+        payload: None,
+    };
+
+    /// What cannot be sent is told to people here, and not to the caller.
+    fn new(message: Message, datum: &impl Datum) -> Self {
+        match payload(datum) {
+            Ok(payload) => Self {
+                message,
+                payload: Some(payload),
+            },
+            Err(error) => {
+                tracing::error!(%error, "a reply is not sent");
+                Self::NO_REPLY
+            }
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.payload.as_ref().map_or(0, Bytes::len)
+    }
+
+    async fn to(self, sender: &mut LinkSender<Calls>) -> Result<(), LinkError> {
+        sender.queue(&self.message)?;
+        match self.payload {
+            Some(payload) => sender.send_payload(payload, PAYLOAD_LEN_MAX).await,
+            None => sender.flush().await,
+        }
+    }
+}
+
+/// What became of a call with a key; `None` while it is under way.
+pub(super) type Awaited = watch::Receiver<Option<Said>>;
+/// What a function has panicked with.
+type Panic = Box<dyn Any + Send>;
+
+/// A function that is served.
+pub(super) struct Server<Q, F> {
+    tasks: Tasks,
+    settings: Settings,
+    /// The fingerprint of its types.
+    schema: Digest,
+    /// Its types, for callers that have others.
+    types: Types,
+    gate: Option<Gate>,
+    run: F,
+    /// For calls that were let in, whether they run or wait.
+    places: Arc<Semaphore>,
+    running: Arc<Semaphore>,
+    requests: Arc<Semaphore>,
+    /// Of all handlers that the node has had for the function.
+    outcomes: Arc<Mutex<Outcomes<Awaited>>>,
+    meter: Arc<FunctionMeter>,
+    request: PhantomData<fn(Q)>,
+}
+
+/// Room for a call, until it is over.
+struct Room {
+    /// Among the calls, and for the request.
+    place: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    /// Among those that run.
+    running: OwnedSemaphorePermit,
+}
+
+impl<Q, F, S, R, E> Server<Q, F>
+where
+    Q: Datum,
+    R: Datum,
+    E: Datum,
+    F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
+    S: Stream<Item = Result<R, E>> + Send + 'static,
+{
+    pub(super) fn new(
+        functions: &Functions,
+        function: FunctionId,
+        settings: Settings,
+        gate: Option<Gate>,
+        run: F,
+    ) -> Arc<Self> {
+        let tasks = functions.0.tasks.clone();
+        let max_running = settings.max_concurrent.clamp(1, Semaphore::MAX_PERMITS / 2);
+        let max_waiting = settings.max_waiting.min(Semaphore::MAX_PERMITS / 2);
+        Arc::new(Self {
+            tasks,
+            settings,
+            schema: declare::schema::<Q, R, E>(),
+            types: Types {
+                reply: Described::of::<R>(),
+                error: Described::of::<E>(),
+            },
+            gate,
+            run,
+            places: Arc::new(Semaphore::new(max_running + max_waiting)),
+            running: Arc::new(Semaphore::new(max_running)),
+            requests: Arc::new(Semaphore::new(REQUESTS_KIB)),
+            outcomes: functions.outcomes(function),
+            meter: functions.0.meters.of(function, Served::Here),
+            request: PhantomData,
+        })
+    }
+
+    fn now(&self) -> Instant {
+        self.tasks.runtime().now()
+    }
+
+    async fn by<T>(&self, deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
+        let left = deadline.since(self.now());
+        self.tasks.timeout(left, "end of a call", future).await
+    }
+
+    async fn attend(self: Arc<Self>, incoming: Incoming) {
+        let Incoming {
+            caller,
+            call,
+            mut sender,
+            mut receiver,
+        } = incoming;
+        let arrived = self.now();
+        let deadline = arrived + call.left.min(CALL_TIME_MAX);
+        let taken = crate::select! {
+            // It has given up.
+            _ = sender.stopped() => return,
+            taken = self.by(deadline, self.take(caller, &call, &mut receiver)) => taken,
+        };
+        let (request, room) = match taken {
+            Some(Ok(Some(taken))) => taken,
+            Some(Err(refusal)) => {
+                self.meter.refuse();
+                drop(receiver);
+                return refuse(sender, refusal, &self.tasks).await;
+            }
+            // The caller has given up.
+            Some(Ok(None)) | None => return,
+        };
+        let context = CallContext {
+            caller,
+            deadline,
+            attempt: call.attempt,
+            key: call.key,
+        };
+        if call.schema != self.schema
+            && sender
+                .queue(&Message::Described(self.types.clone()))
+                .is_err()
+        {
+            return;
+        }
+        match call.key {
+            Some(key) => {
+                let repeats = (arrived, call.repeats);
+                self.run_once(request, context, key, repeats, room, sender)
+                    .await;
+            }
+            None => self.run_for(request, context, room, sender).await,
+        }
+    }
+
+    /// Takes in the request, where there is room for it, and waits for the call's turn. `None` where the caller does not send it.
+    async fn take(
+        &self,
+        caller: PeerId,
+        call: &Call,
+        receiver: &mut LinkReceiver<Calls>,
+    ) -> Result<Option<(Q, Room)>, Refusal> {
+        if let Some(gate) = &self.gate {
+            let deciding =
+                self.tasks
+                    .timeout(ADMISSION_TIMEOUT, "admission", gate.decided(&caller));
+            deciding.await.ok_or(Refusal::Busy)?;
+        }
+        self.check_ticket(&caller)?;
+        if call.key.is_some() && self.settings.gives_many {
+            return Err(Refusal::KeyRefused);
+        }
+        // Safety: the encoding has no names in it, so that a request of other types could be read as something else.
+        if call.schema != self.schema && call.request.is_none() {
+            return Err(Refusal::Undescribed);
+        }
+        let place = self.places.clone().try_acquire_owned();
+        let place = place.map_err(|_| Refusal::Busy)?;
+        let len = (call.len as usize).min(PAYLOAD_LEN_MAX);
+        let held = len + call.request.as_ref().map_or(0, Described::len);
+        // Each call counts for something, however short its request is.
+        let kib = u32::try_from(held / 1_024 + 1).unwrap_or(u32::MAX);
+        let held = self.requests.clone().try_acquire_many_owned(kib);
+        let held = held.map_err(|_| Refusal::Busy)?;
+        // All of it is taken in before the call waits for its turn: what lies unread on a connection keeps others from sending theirs.
+        let reading = receiver.recv_payload(len);
+        let read_in = self
+            .tasks
+            .timeout(transfer_timeout(len), "request", reading);
+        let Some(Ok(Some(bytes))) = read_in.await else {
+            return Ok(None);
+        };
+        let request = read::<Q>(call, bytes).map_err(Refusal::Unreadable)?;
+        let running = self.running.clone().acquire_owned().await;
+        let running = running.expect("nobody closes it");
+        // Its ticket may have expired while it has waited.
+        self.check_ticket(&caller)?;
+        let room = Room {
+            place: (place, held),
+            running,
+        };
+        Ok(Some((request, room)))
+    }
+
+    fn check_ticket(&self, caller: &PeerId) -> Result<(), Refusal> {
+        let admits = self.gate.as_ref().is_none_or(|gate| gate.admits(caller));
+        admits.then_some(()).ok_or(Refusal::Rejected)
+    }
+
+    /// What the function gives, up to where it panics.
+    fn replies(
+        &self,
+        request: Q,
+        context: CallContext,
+    ) -> impl Stream<Item = Result<Result<R, E>, Panic>> + Send {
+        let begun = async move { (self.run)(request, context) };
+        AssertUnwindSafe(stream::once(begun).flatten()).catch_unwind()
+    }
+
+    /// Runs the function for as long as the caller wants its replies, or to its end.
+    async fn run_for(
+        &self,
+        request: Q,
+        context: CallContext,
+        room: Room,
+        mut sender: LinkSender<Calls>,
+    ) {
+        let begun = self.now();
+        let ends_at = match self.settings.runs_to_end {
+            true => begun + CALL_TIME_MAX,
+            false => context.deadline,
+        };
+        let replies = self.replies(request, context);
+        let told = self.tell(&mut sender, replies, context.deadline);
+        let told = self.by(ends_at, told).await;
+        drop(room);
+        match told {
+            Some(Ok(true)) => {
+                self.meter.record(self.now().since(begun));
+                end(&mut sender, &self.tasks).await;
+            }
+            Some(Err(panic)) => {
+                if let Some(Ok(())) = self
+                    .by(context.deadline, Said::NO_REPLY.to(&mut sender))
+                    .await
+                {
+                    end(&mut sender, &self.tasks).await;
+                }
+                resume_unwind(panic);
+            }
+            Some(Ok(false)) | None => {}
+        }
+    }
+
+    /// Sends replies as they come, and gives whether the caller has got all. Ends where the caller wants no more, which drops the function's future, unless that runs to its end.
+    async fn tell(
+        &self,
+        sender: &mut LinkSender<Calls>,
+        replies: impl Stream<Item = Result<Result<R, E>, Panic>>,
+        deadline: Instant,
+    ) -> Result<bool, Panic> {
+        let mut replies = pin!(replies);
+        let mut is_wanted = true;
+        while is_wanted || self.settings.runs_to_end {
+            let given_up = async {
+                match is_wanted {
+                    // This half of the stream is not finished yet, so `stopped` completes only when the caller has given up or is gone.
+                    true => drop(sender.stopped().await),
+                    false => std::future::pending().await,
+                }
+            };
+            let reply = crate::select! {
+                () = given_up => {
+                    is_wanted = false;
+                    continue;
+                },
+                reply = replies.next() => reply.transpose()?,
+            };
+            let said = match reply {
+                Some(Ok(reply)) if self.settings.gives_many => Said::new(Message::Item, &reply),
+                Some(Ok(reply)) => Said::new(Message::Last, &reply),
+                Some(Err(error)) => Said::new(Message::Failed, &error),
+                None => Said {
+                    message: Message::End,
+                    payload: None,
+                },
+            };
+            let is_last = said.message != Message::Item;
+            if is_wanted {
+                let until = match is_last {
+                    true => deadline.min(self.now() + transfer_timeout(said.len())),
+                    false => deadline,
+                };
+                is_wanted = matches!(self.by(until, said.to(sender)).await, Some(Ok(())));
+            }
+            if is_last {
+                return Ok(is_wanted);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Runs the function for a call that has a key, unless that was done; and tells the caller what it came to.
+    async fn run_once(
+        self: &Arc<Self>,
+        request: Q,
+        context: CallContext,
+        key: Key,
+        (arrived, repeats): (Instant, Option<Repeats>),
+        room: Room,
+        mut sender: LinkSender<Calls>,
+    ) {
+        let now = self.now();
+        let (decided, awaited) = watch::channel(None);
+        let call = (context.caller, key);
+        let known = self.outcomes(|it| it.take(now, arrived, call, repeats, awaited.clone()));
+        let Room { place, running } = room;
+        let mut awaited = match known {
+            Known::Forgotten => {
+                drop((request, place, running));
+                return refuse(sender, Refusal::Forgotten, &self.tasks).await;
+            }
+            Known::Begun(awaited) => {
+                drop((request, running));
+                awaited
+            }
+            Known::New => {
+                let server = self.clone();
+                // It goes on where the caller is lost: a repetition is to find it.
+                self.tasks.spawn("call with a key", async move {
+                    let panic = server.decide(request, context, call, &decided).await;
+                    drop(running);
+                    if let Some(panic) = panic {
+                        resume_unwind(panic);
+                    }
+                });
+                awaited
+            }
+        };
+        let told = async {
+            // Fails only where the node shuts down.
+            let outcome = awaited.wait_for(Option::is_some).await.ok()?.clone()?;
+            let limit = transfer_timeout(outcome.len());
+            let telling = outcome.to(&mut sender);
+            self.tasks.timeout(limit, "reply", telling).await?.ok()?;
+            drop(place);
+            end(&mut sender, &self.tasks).await;
+            Some(())
+        };
+        let _ = self.by(context.deadline, told).await;
+    }
+
+    /// Runs the function to its end, and keeps what it has come to.
+    async fn decide(
+        &self,
+        request: Q,
+        context: CallContext,
+        call: (PeerId, Key),
+        decided: &watch::Sender<Option<Said>>,
+    ) -> Option<Panic> {
+        let begun = self.now();
+        let mut replies = pin!(self.replies(request, context));
+        let reply = self.by(begun + CALL_TIME_MAX, replies.next()).await;
+        let now = self.now();
+        self.meter.record(now.since(begun));
+        let (outcome, panic) = match reply.flatten() {
+            Some(Ok(Ok(reply))) => (Said::new(Message::Last, &reply), None),
+            Some(Ok(Err(error))) => (Said::new(Message::Failed, &error), None),
+            Some(Err(panic)) => (Said::NO_REPLY, Some(panic)),
+            None => (Said::NO_REPLY, None),
+        };
+        let len = outcome.len();
+        decided.send_replace(Some(outcome));
+        self.outcomes(|it| it.done(now, call, len));
+        panic
+    }
+
+    fn outcomes<T>(&self, change: impl FnOnce(&mut Outcomes<Awaited>) -> T) -> T {
+        // Every change is whole when the lock is released, also by a panic.
+        let outcomes = self.outcomes.lock();
+        change(&mut outcomes.unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl<Q, F, S, R, E> Serve for Server<Q, F>
+where
+    Q: Datum,
+    R: Datum,
+    E: Datum,
+    F: Fn(Q, CallContext) -> S + Send + Sync + 'static,
+    S: Stream<Item = Result<R, E>> + Send + 'static,
+{
+    fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()> {
+        Box::pin(self.attend(incoming))
+    }
+}
+
+/// The request, or why it cannot be read.
+fn read<Q: Datum>(call: &Call, bytes: Bytes) -> Result<Q, Difference> {
+    let read = match &call.request {
+        Some(written) => written.read(bytes),
+        None => Q::decode(bytes),
+    };
+    read.map_err(|error| {
+        let known = call.request.as_ref().and_then(Described::difference::<Q>);
+        let unreadable = || Difference {
+            path: "request".to_owned(),
+            there: error.to_string(),
+            here: "a type that cannot read it".to_owned(),
+        };
+        known.unwrap_or_else(unreadable).shortened()
+    })
+}

@@ -1,0 +1,169 @@
+//! The settings of a group, before it is joined.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use smalti_base::time::Duration;
+use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
+use smalti_consensus::{Config, CreationRule, Position};
+
+use super::erased::Erased;
+use super::error::JoinError;
+use super::handle::Group;
+use super::join::{Joining, Storage};
+use super::machine::{NoOp, StateMachine};
+use super::registry::Groups;
+use crate::tickets::{TicketValidator, Validators};
+
+/// Time that a command is tried for before it is given up, unless another is set.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Joins a group. What is not set keeps its default.
+#[must_use = "nothing is joined before `join` is awaited"]
+pub struct GroupBuilder<M: StateMachine> {
+    joining: Joining,
+    /// The entries that are passed over.
+    skipped: BTreeSet<Position>,
+    machine: M,
+}
+
+impl Groups {
+    /// Prepares to join the group of those who know `key` and agree on all else: the configuration
+    /// of consensus, the state machine, the kind of storage.
+    pub fn with_key(&self, key: impl Into<GroupKey>) -> GroupBuilder<NoOp> {
+        GroupBuilder {
+            joining: Joining {
+                groups: self.clone(),
+                name: None,
+                key: key.into(),
+                write_key: None,
+                write_verifier: None,
+                config: Config::default(),
+                storage: Storage::InMemory,
+                command_timeout: COMMAND_TIMEOUT,
+                validators: Validators::default(),
+            },
+            skipped: BTreeSet::new(),
+            machine: NoOp::default(),
+        }
+    }
+}
+
+impl<M: StateMachine> GroupBuilder<M> {
+    /// [`require_ticket`](Self::require_ticket) for each of these.
+    pub(crate) fn requiring(mut self, validators: Validators) -> Self {
+        self.joining.validators = validators;
+        self
+    }
+
+    /// What the group replicates, in the state before any command. Default: [`NoOp`].
+    pub fn with_state_machine<N: StateMachine>(self, machine: N) -> GroupBuilder<N> {
+        GroupBuilder {
+            joining: self.joining,
+            skipped: self.skipped,
+            machine,
+        }
+    }
+
+    /// Passes over an entry of the log that [every member stops at](super::Stopped::Poisoned), again after each restart. The commands in it
+    /// are refused, and nothing else is lost: none of them was acknowledged.
+    ///
+    /// For an operator, and for good: **start all members with it**, also those that join later, until snapshots have been taken above
+    /// the entry. One without it stops at the entry as before.
+    pub fn skip_entry(mut self, entry: Position) -> Self {
+        self.skipped.insert(entry);
+        self
+    }
+
+    /// Lets only those write to the group who know this key, as this node does. Nobody else
+    /// executes commands, votes, leads, or creates the group, and members take its history from
+    /// nobody else; whoever knows the group's key alone [reads](Self::with_write_verifier). All
+    /// members must give the key or its verifier: it is part of the group's id, so that those that
+    /// differ are in different groups, and do not meet. Default: whoever knows the group's key may write.
+    ///
+    /// ```no_run
+    /// # async fn example(network: smalti_core::Network) -> Result<(), smalti_core::groups::JoinError> {
+    /// use smalti_core::groups::{GroupKey, WriteKey};
+    ///
+    /// let (key, write_key) = (GroupKey::new("all of us"), WriteKey::new("a few of us"));
+    /// // Members that may only read are told this.
+    /// let verifier = write_key.verifier();
+    /// let group = network.groups().with_key(key).with_write_key(write_key).join().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn with_write_key(mut self, key: WriteKey) -> Self {
+        self.joining.write_key = Some(key);
+        self
+    }
+
+    /// Joins a group to which only those [write](Self::with_write_key) who know the key of this
+    /// verifier. Without that key this node observes: it follows all that is committed and can be
+    /// queried, and a command fails by [`ReadOnly`](super::CommandError::ReadOnly). Default:
+    /// whoever knows the group's key may write.
+    pub fn with_write_verifier(mut self, verifier: WriteVerifier) -> Self {
+        self.joining.write_verifier = Some(verifier);
+        self
+    }
+
+    /// Takes only those nodes for members that have a [ticket](crate::tickets) which `validator` takes, besides the group's key; where this is called several times, a good
+    /// ticket for each. Give this node its own ticket before it joins. Each member judges for itself and by its own clock, so **all members have to ask for the same**: a node without a
+    /// ticket is a member for those that do not ask. Keys and rules may change while the group goes on.
+    ///
+    /// A member whose ticket expires is silent for the others until it has another. As long as it is one of the voters, it counts as one that is away. Default: no ticket is asked for.
+    pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
+        self.joining.validators.push(validator);
+        self
+    }
+
+    /// Where the group keeps what it must not forget. Default: in memory.
+    pub fn with_storage(mut self, storage: Storage) -> Self {
+        self.joining.storage = storage;
+        self
+    }
+
+    /// How the group is created where no node is in it yet. Nodes that would create it by different
+    /// rules do not create it together, and say so. Default: [`CreationRule::Decider`].
+    pub fn with_creation(mut self, rule: CreationRule) -> Self {
+        self.joining.config.creation = rule;
+        self
+    }
+
+    /// How consensus is run; [`storage`](Config::storage) is set by
+    /// [`with_storage`](Self::with_storage) alone. Of this node: members may differ, and each may be
+    /// restarted with other settings while the group goes on. What all must share is in the group's
+    /// log, by the settings of its leader. Default: [`Config::default`].
+    pub fn with_consensus_config(mut self, config: Config) -> Self {
+        self.joining.config = config;
+        self
+    }
+
+    /// The name of the group in metrics and for people. It needs not be the same on all nodes, and must not be the key, which is a secret. Default: the first ten
+    /// hex digits of the group's id.
+    pub fn with_name(mut self, name: impl Into<Arc<str>>) -> Self {
+        self.joining.name = Some(name.into());
+        self
+    }
+
+    /// How long this node tries to have a command executed before it gives it up. After as long
+    /// again a command whose fate is still not known is reported as
+    /// [`Unknown`](super::CommandError::Unknown). Default: 30 s.
+    pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
+        self.joining.command_timeout = timeout;
+        self
+    }
+
+    /// Joins the group, as far as this node is concerned: it announces itself, bonds with the
+    /// others, and creates the group or becomes a member of it in the background.
+    /// [`When::online`](super::When::online) tells.
+    ///
+    /// Where it is dropped before it ends, nothing is joined.
+    ///
+    /// # Errors
+    /// [`JoinError`].
+    pub async fn join(self) -> Result<Group<M>, JoinError> {
+        let machine = Erased::new(self.machine).skipping(self.skipped);
+        let membership = self.joining.join(machine).await?;
+        Ok(Group::new(Arc::new(membership)))
+    }
+}

@@ -1,0 +1,515 @@
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+use smalti_base::id::{Incarnation, PeerId, UniqueId};
+use smalti_base::schema::{Schema, TypeInfo};
+use smalti_base::{unique_id, wire};
+use smalti_consensus::{
+    ApplyContext, CommandSchema, CommandsBuilder, FrozenState as _, Index, Member, Run,
+    StateMachine as _, Term,
+};
+
+use super::{Label, Members, News, Reader, Unsuitable, Writer};
+use crate::groups::bytewise::Answer;
+use crate::groups::erased::Erased;
+use crate::groups::{Serialized, StateMachine, Stopped};
+
+/// The command with these bytes as it is in the log at first, whatever they are.
+pub(in crate::groups) fn introduced(writer: &Writer, command: &[u8]) -> Vec<u8> {
+    let mut written = BytesMut::new();
+    written.extend_from_slice(&Label::FOLLOWS.to_bytes());
+    written.extend_from_slice(&writer.label().unwrap().to_bytes());
+    wire::encode_into(&writer.description().unwrap().0, &mut written).unwrap();
+    written.extend_from_slice(command);
+    written.to_vec()
+}
+
+/// Declares a state machine that adds up numbers, with commands and a state of its own version.
+macro_rules! version {
+    ($module:ident, { $($command:item)* }, { $($state:item)* }, |$sum:ident, $op:ident| $apply:expr) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+            $($command)*
+
+            #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+            $($state)*
+
+            #[derive(Default)]
+            pub(super) struct Machine(pub(super) State);
+
+            impl StateMachine for Machine {
+                type Command = Op;
+                type Output = u64;
+                type Query = ();
+                type QueryResult = u64;
+                type Snapshot = Serialized<State>;
+
+                fn signature(&self) -> UniqueId {
+                    unique_id!("sum 1")
+                }
+                fn apply(&mut self, $op: Op, _: ApplyContext) -> u64 {
+                    let $sum = &mut self.0.sum;
+                    $apply;
+                    self.0.sum
+                }
+                fn query(&self, (): ()) -> u64 {
+                    self.0.sum
+                }
+                fn snapshot(&self) -> Serialized<State> {
+                    Serialized(self.0.clone())
+                }
+                fn restore(&mut self, Serialized(state): Serialized<State>) {
+                    self.0 = state;
+                }
+            }
+        }
+    };
+}
+
+version!(
+    old,
+    {
+        pub(super) enum Op {
+            Add { n: u64 },
+            Clear,
+        }
+    },
+    {
+        pub(super) struct State {
+            pub(super) sum: u64,
+        }
+    },
+    |sum, op| match op {
+        Op::Add { n } => *sum += n,
+        Op::Clear => *sum = 0,
+    }
+);
+
+version!(
+    new,
+    {
+        pub(super) enum Op {
+            AddMany(Vec<u64>),
+            Clear,
+            Add {
+                note: Option<String>,
+                #[serde(default)]
+                twice: bool,
+                n: u64,
+            },
+        }
+    },
+    {
+        pub(super) struct State {
+            #[serde(default)]
+            pub(super) notes: Vec<String>,
+            #[serde(default)]
+            pub(super) more: u8,
+            pub(super) sum: u64,
+        }
+    },
+    |sum, op| match op {
+        Op::AddMany(all) => *sum += all.iter().sum::<u64>(),
+        Op::Clear => *sum = 0,
+        Op::Add { n, twice, .. } => *sum += if twice { 2 * n } else { n },
+    }
+);
+
+const PEER: PeerId = PeerId::from_bytes([7; 32]);
+
+fn apply(machine: &mut Erased, command: &[u8]) -> Answer<u64> {
+    let context = ApplyContext {
+        index: Index(1),
+        term: Term(1),
+        ..ApplyContext::default()
+    };
+    wire::decode(&machine.apply(context, command)).unwrap_or(Answer::Unknown)
+}
+
+/// A command as it is in a batch without a label.
+pub(super) fn written<C: Serialize + serde::de::DeserializeOwned + 'static>(
+    writer: &Writer,
+    command: &C,
+) -> Result<Bytes, Unsuitable> {
+    let mut batch = CommandsBuilder::default();
+    writer.write(command, &mut batch)?;
+    let written = batch.take();
+    let written = written.iter().next().flatten();
+    Ok(Bytes::copy_from_slice(written.unwrap()))
+}
+
+fn write<C: Serialize + serde::de::DeserializeOwned + 'static>(
+    machine: &Erased,
+    command: &C,
+) -> Result<Bytes, String> {
+    write_for(machine.writer(), command)
+}
+
+fn write_for<C: Serialize + serde::de::DeserializeOwned + 'static>(
+    writer: &Writer,
+    command: &C,
+) -> Result<Bytes, String> {
+    written(writer, command).map_err(|error| match error {
+        Unsuitable::Unencodable(error) => error.to_string(),
+        Unsuitable::For(_, difference) => difference.to_string(),
+    })
+}
+
+/// Whether a machine that has seen nothing yet reads a command.
+pub(super) fn read_by<M: StateMachine>(command: &[u8]) -> bool {
+    let writer = Arc::new(Writer::of::<M>());
+    Reader::new(writer).read::<M::Command>(command).is_ok()
+}
+
+/// What a member says of its commands in one of its runs: those that `writer` writes.
+pub(super) fn said(peer: PeerId, boot: u64, writer: &Writer) -> CommandSchema {
+    let incarnation = Incarnation::from_bytes([0; 16]);
+    let (schema, filled) = writer.description().unwrap();
+    CommandSchema {
+        of: Member { peer, incarnation },
+        run: Run { boot, id: boot },
+        schema,
+        filled: filled.to_vec(),
+    }
+}
+
+/// Has `machine` know that a voter has the type of `other`.
+fn meet(machine: &Erased, other: &Erased) {
+    let mut members = Members::new(PeerId::from_bytes([1; 32]));
+    members.vote(&[PEER].into(), machine.writer());
+    members.heard(PEER, &said(PEER, 1, other.writer()), machine.writer());
+}
+
+const fn add(n: u64) -> new::Op {
+    new::Op::Add {
+        note: None,
+        twice: false,
+        n,
+    }
+}
+
+#[test]
+fn the_schema_goes_with_commands_until_it_is_in_the_log() {
+    let mut machine = Erased::new(old::Machine::default());
+    let command = old::Op::Add { n: 3 };
+    let first = write(&machine, &command).unwrap();
+    assert_eq!(apply(&mut machine, &first), Answer::Output(3));
+    let second = write(&machine, &command).unwrap();
+    // The label, the variant and the number.
+    assert_eq!(second.len(), 10);
+    assert_eq!(apply(&mut machine, &second), Answer::Output(6));
+    // Elsewhere it is not known, on a member of the same type as on any other.
+    for mut other in [
+        Erased::new(old::Machine::default()),
+        Erased::new(new::Machine::default()),
+    ] {
+        assert_eq!(apply(&mut other, &second), Answer::Unknown);
+        assert_eq!(apply(&mut other, &first), Answer::Output(3));
+        assert_eq!(apply(&mut other, &second), Answer::Output(6));
+    }
+}
+
+#[test]
+fn members_of_two_versions_come_to_the_same() {
+    let mut old = Erased::new(old::Machine::default());
+    let mut new = Erased::new(new::Machine::default());
+    meet(&new, &old);
+    meet(&old, &new);
+    let commands = [
+        write(&old, &old::Op::Add { n: 1 }),
+        write(&new, &add(10)),
+        write(&new, &new::Op::Clear),
+        write(&new, &add(100)),
+    ];
+    for (command, sum) in commands.into_iter().zip([1, 11, 0, 100]) {
+        let command = command.unwrap();
+        assert_eq!(apply(&mut old, &command), Answer::Output(sum));
+        assert_eq!(apply(&mut new, &command), Answer::Output(sum));
+    }
+}
+
+#[test]
+fn a_command_that_a_voter_would_not_understand_is_not_written() {
+    let old = Erased::new(old::Machine::default());
+    let new = Erased::new(new::Machine::default());
+    let note = Some("now".to_owned());
+    let refused = [
+        (
+            new::Op::AddMany(vec![1]),
+            "`Op::AddMany`: unknown there, a variant here",
+        ),
+        (
+            new::Op::Add {
+                note,
+                twice: false,
+                n: 1,
+            },
+            "`Op::Add.note`: unknown there, Option<String> here",
+        ),
+        (
+            new::Op::Add {
+                note: None,
+                twice: true,
+                n: 1,
+            },
+            "`Op::Add.twice`: unknown there, bool here",
+        ),
+    ];
+    for (command, _) in &refused {
+        assert!(write(&new, command).is_ok());
+    }
+    meet(&new, &old);
+    for (command, says) in refused {
+        assert_eq!(write(&new, &command).unwrap_err(), says);
+    }
+    // The same where the voter has said nothing, and the log was written by such a one.
+    let mut first = Erased::new(new::Machine::default());
+    apply(&mut first, &write(&old, &old::Op::Clear).unwrap());
+    let mut members = Members::new(PeerId::from_bytes([1; 32]));
+    members.vote(&[PEER].into(), first.writer());
+    assert!(write(&first, &new::Op::AddMany(vec![1])).is_err());
+    assert!(write(&first, &add(1)).is_ok());
+    // It has been upgraded.
+    meet(&new, &Erased::new(new::Machine::default()));
+    assert!(write(&new, &new::Op::AddMany(vec![1])).is_ok());
+}
+
+#[test]
+fn who_will_vote_counts_while_it_is_connected() {
+    let [old, new] = [
+        Erased::new(old::Machine::default()),
+        Erased::new(new::Machine::default()),
+    ];
+    let writer = new.writer();
+    let mut members = Members::new(PeerId::from_bytes([1; 32]));
+    let is_written = || write(&new, &new::Op::AddMany(vec![1])).is_ok();
+    members.heard(PEER, &said(PEER, 1, old.writer()), writer);
+    assert!(!is_written());
+    members.reconnects(PEER, writer);
+    assert!(is_written());
+    members.vote(&[PEER].into(), writer);
+    assert!(!is_written(), "it is away, and votes");
+}
+
+#[test]
+fn batches_have_the_label_once_the_schema_is_in_the_log() {
+    let mut machine = Erased::new(old::Machine::default());
+    assert_eq!(machine.writer().builder().label(), 0);
+    let command = write(&machine, &old::Op::Add { n: 1 }).unwrap();
+    assert_eq!(apply(&mut machine, &command), Answer::Output(1));
+    let mut batch = machine.writer().builder();
+    let command = old::Op::Add { n: 2 };
+    machine.writer().write(&command, &mut batch).unwrap();
+    let commands = batch.take();
+    let in_log = commands.iter().next().flatten().unwrap();
+    assert_eq!(in_log, wire::encode(&command).unwrap());
+    machine.expect(commands.label());
+    assert_eq!(apply(&mut machine, in_log), Answer::Output(3));
+    // Nobody knows what that is.
+    machine.expect(commands.label() ^ 1);
+    assert_eq!(apply(&mut machine, in_log), Answer::Unknown);
+}
+
+#[test]
+fn news_of_another_version_is_passed_on_and_the_latest_run_counts() {
+    let [old, new] = [
+        Erased::new(old::Machine::default()),
+        Erased::new(new::Machine::default()),
+    ];
+    let (other, writer) = (PeerId::from_bytes([8; 32]), new.writer());
+    let mut members = Members::new(PeerId::from_bytes([1; 32]));
+    members.vote(&[PEER, other].into(), writer);
+    let mut hear = |from, (of, boot), machine: &Erased| {
+        let News {
+            is_first,
+            is_for_others,
+        } = members.heard(from, &said(of, boot, machine.writer()), writer);
+        (is_first, is_for_others, members.others().len())
+    };
+    // The same as this node's is no news, and what passes through others is told by those who have heard it first.
+    assert_eq!(hear(PEER, (PEER, 1), &new), (true, false, 1));
+    assert_eq!(hear(PEER, (other, 1), &old), (false, false, 2));
+    assert_eq!(hear(PEER, (other, 1), &old), (false, false, 2));
+    // It was upgraded, and what it was comes late.
+    assert_eq!(hear(other, (other, 2), &new), (true, true, 2));
+    assert_eq!(hear(PEER, (other, 1), &old), (false, false, 2));
+    // It has gone back, and is connected with somebody else first.
+    assert_eq!(hear(PEER, (other, 3), &old), (false, false, 2));
+    assert!(write_for(writer, &new::Op::AddMany(vec![1])).is_err());
+    // In memory it has no runs that could be counted: what it says itself stands.
+    members.heard(other, &said(other, 0, old.writer()), writer);
+    let mut before = said(other, 9, new.writer());
+    before.of.incarnation = Incarnation::from_bytes([1; 16]);
+    members.heard(PEER, &before, writer);
+    assert!(write_for(writer, &new::Op::AddMany(vec![1])).is_err());
+}
+
+/// Types with equal schemas, which take different values.
+macro_rules! rules {
+    ($module:ident, $max:expr) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Debug, Serialize, Deserialize)]
+            #[serde(try_from = "u8")]
+            pub(super) struct Percent(pub(super) u8);
+
+            impl TryFrom<u8> for Percent {
+                type Error = &'static str;
+
+                fn try_from(n: u8) -> Result<Self, Self::Error> {
+                    (n <= $max).then_some(Self(n)).ok_or("too much")
+                }
+            }
+
+            #[derive(Default)]
+            pub(super) struct Machine(u64);
+
+            impl StateMachine for Machine {
+                type Command = Percent;
+                type Output = u64;
+                type Query = ();
+                type QueryResult = u64;
+                type Snapshot = Serialized<u64>;
+
+                fn signature(&self) -> UniqueId {
+                    unique_id!("rules")
+                }
+                fn apply(&mut self, Percent(n): Percent, _: ApplyContext) -> u64 {
+                    self.0 = n.into();
+                    self.0
+                }
+                fn query(&self, (): ()) -> u64 {
+                    self.0
+                }
+                fn snapshot(&self) -> Serialized<u64> {
+                    Serialized(self.0)
+                }
+                fn restore(&mut self, Serialized(n): Serialized<u64>) {
+                    self.0 = n;
+                }
+            }
+        }
+    };
+}
+
+rules!(strict, 100);
+rules!(loose, 200);
+
+#[test]
+fn a_member_whose_type_refuses_what_others_apply_stops() {
+    let mut strict = Erased::new(strict::Machine::default());
+    let mut loose = Erased::new(loose::Machine::default());
+    let command = write(&loose, &loose::Percent(150)).unwrap();
+    apply(&mut loose, &command);
+    apply(&mut strict, &command);
+    assert!(loose.failed().is_none());
+    let stopped = strict.failed();
+    assert!(
+        matches!(stopped, Some(Stopped::Unreadable(_))),
+        "{stopped:?}"
+    );
+}
+
+#[test]
+fn a_command_that_its_own_type_refuses_is_never_written() {
+    let mut machine = Erased::new(strict::Machine::default());
+    for n in 0..20 {
+        let command = write(&machine, &strict::Percent(n)).unwrap();
+        assert_eq!(apply(&mut machine, &command), Answer::Output(n.into()));
+    }
+    assert!(write(&machine, &strict::Percent(150)).is_err());
+    let mut batch = machine.writer().builder();
+    assert_ne!(batch.label(), 0);
+    let written = machine.writer().write(&strict::Percent(150), &mut batch);
+    assert!(written.is_err());
+}
+
+#[test]
+fn what_is_no_schema_is_refused_by_all_whose_ever_label_it_has() {
+    let old = Erased::new(old::Machine::default());
+    let new = Erased::new(new::Machine::default());
+    let mut command = BytesMut::new();
+    command.extend_from_slice(&Label::FOLLOWS.to_bytes());
+    command.extend_from_slice(&new.writer().label().unwrap().to_bytes());
+    wire::encode_into(&Bytes::from_static(&[0xff; 3]), &mut command).unwrap();
+    wire::encode_into(&add(5), &mut command).unwrap();
+    for mut machine in [old, new] {
+        let answer: Answer<u64> = apply(&mut machine, &command);
+        assert_eq!(answer, Answer::Undecodable);
+        assert!(machine.failed().is_none());
+    }
+}
+
+#[test]
+fn values_are_for_voters_that_have_said_nothing_yet_too() {
+    let writer = Writer::of_values(TypeInfo::of::<new::Op>());
+    let mut members = Members::new(PeerId::from_bytes([1; 32]));
+    let schema = Schema::of::<new::Op>();
+    let value = wire::encode(&new::Op::AddMany(vec![1])).unwrap();
+    let judge = |present: &[&Schema]| {
+        let present = present.iter().copied();
+        let judged = writer.judge(schema, &[&value[..]].into_iter(), &present);
+        judged.is_ok()
+    };
+    let there = [Schema::of::<old::Op>()];
+    assert!(judge(&there), "nobody else votes");
+    members.vote(&[PEER].into(), &writer);
+    assert!(judge(&[]) && !judge(&there));
+    let other = Writer::of_values(TypeInfo::of::<new::Op>());
+    members.heard(PEER, &said(PEER, 1, &other), &writer);
+    assert!(judge(&there), "it was upgraded");
+}
+
+#[test]
+fn a_member_that_cannot_read_a_committed_command_stops_and_others_go_on() {
+    let mut old = Erased::new(old::Machine::default());
+    let mut new = Erased::new(new::Machine::default());
+    let command = write(&new, &new::Op::AddMany(vec![1, 2])).unwrap();
+    apply(&mut old, &command);
+    let Some(Stopped::Unreadable(difference)) = old.failed() else {
+        panic!("{:?}", old.failed());
+    };
+    let says = "`Op::AddMany`: a variant there, unknown here";
+    assert_eq!(difference.to_string(), says);
+    assert_eq!(apply(&mut new, &command), Answer::Output(3));
+}
+
+#[test]
+fn a_snapshot_brings_the_state_and_the_schemas_to_another_version() {
+    let mut old = Erased::new(old::Machine::default());
+    let command = write(&old, &old::Op::Add { n: 3 }).unwrap();
+    apply(&mut old, &command);
+    let short = write(&old, &old::Op::Add { n: 4 }).unwrap();
+    let chunks = old.freeze().chunks(16).unwrap();
+    let mut new = Erased::new(new::Machine::default());
+    new.restore(&chunks).unwrap();
+    assert_eq!(apply(&mut new, &short), Answer::Output(7));
+    let mut back = Erased::new(old::Machine::default());
+    back.restore(&new.freeze().chunks(16).unwrap()).unwrap();
+    assert_eq!(apply(&mut back, &short), Answer::Output(11));
+}
+
+mod flawed {
+    use super::{Deserialize, Serialize};
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    pub(super) struct State {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub(super) note: Option<u8>,
+        pub(super) sum: u64,
+    }
+}
+
+#[test]
+fn a_state_that_cannot_be_read_back_gives_no_snapshot() {
+    use crate::groups::Snapshot as _;
+
+    let state = |note| Serialized(flawed::State { note, sum: 1 });
+    let read = |chunks: &[Bytes]| Serialized::<flawed::State>::from_chunks(chunks);
+    assert!(read(&state(Some(1)).chunks(64)).is_ok());
+    assert!(read(&state(None).chunks(64)).is_err());
+}

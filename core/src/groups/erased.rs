@@ -1,0 +1,632 @@
+//! The state machine that consensus runs, whatever the application's is: consensus is compiled for
+//! this one alone.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use smalti_base::id::{Digest, UniqueId};
+use smalti_base::wire;
+use smalti_consensus as consensus;
+use smalti_consensus::{
+    ApplyContext, FrozenState, LeadershipPreference, OutputsBuilder, Position, RestoreError,
+    Version,
+};
+
+use super::agreement::Digested;
+use super::bytewise::{Answer, Bytewise, Typed};
+use super::commands::Writer;
+use super::error::Stopped;
+use super::machine::StateMachine;
+
+/// Why a machine cannot go on.
+type Failed = Arc<OnceLock<Stopped>>;
+
+/// An application's machine, whose panics stop it and nothing else.
+pub(super) struct Erased {
+    machine: Box<dyn Bytewise>,
+    writer: Arc<Writer>,
+    /// The entries that operators have every member pass over.
+    skipped: BTreeSet<Position>,
+    failed: Failed,
+    /// The state is another one than was published.
+    changed: Cell<bool>,
+    /// The version that was published.
+    published: Cell<Option<Version>>,
+}
+
+impl Erased {
+    pub(super) fn new<M: StateMachine>(machine: M) -> Self {
+        let writer = Arc::new(match machine.values() {
+            Some(values) => Writer::of_values(values),
+            None => Writer::of::<M>(),
+        });
+        Self {
+            machine: Box::new(Typed::new(machine, writer.clone())),
+            writer,
+            skipped: BTreeSet::new(),
+            failed: Failed::default(),
+            changed: Cell::new(false),
+            published: Cell::new(None),
+        }
+    }
+
+    /// Where commands for this machine are written.
+    pub(super) const fn writer(&self) -> &Arc<Writer> {
+        &self.writer
+    }
+
+    /// Leaves out what these entries hold.
+    pub(super) fn skipping(mut self, entries: BTreeSet<Position>) -> Self {
+        self.skipped.extend(entries);
+        self
+    }
+
+    /// Whether the state of a backup can be [put back](consensus::StateMachine::put_back) here.
+    ///
+    /// # Errors
+    /// Why not.
+    pub(super) fn can_put_back(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        let judged = guard(&self.failed, || self.machine.can_put_back(chunks));
+        judged.unwrap_or_else(|| Err(RestoreError("the state machine has failed".to_owned())))
+    }
+
+    /// Digests of states that were made since they were taken last.
+    pub(super) fn digested(&self) -> &Digested {
+        self.machine.digested()
+    }
+
+    /// The digest of the encoded state, and its length in bytes, unless the machine has failed.
+    pub(super) fn digest(&self) -> Option<(Digest, usize)> {
+        guard(&self.failed, || self.machine.digest())
+    }
+
+    /// See [`StateMachine::leadership_preference`].
+    pub(super) fn leadership_preference(&self) -> LeadershipPreference {
+        self.machine.leadership_preference()
+    }
+
+    /// Why the machine cannot go on. Nothing that came of it since is to be believed.
+    pub(super) fn failed(&self) -> Option<&Stopped> {
+        self.failed.get()
+    }
+
+    /// Shows the state, where it or its version has changed.
+    pub(super) fn publish(&self, version: Option<Version>) {
+        let (changed, before) = (self.changed.replace(false), self.published.replace(version));
+        if changed || before != version {
+            guard(&self.failed, || self.machine.publish(version));
+        }
+    }
+
+    /// Looks whether this node can have the state that it has now.
+    fn look(&self) {
+        self.changed.set(true);
+        if let Some(Some(why)) = guard(&self.failed, || self.machine.refusal()) {
+            // Nothing was set before: the guard would not have run.
+            let _ = self.failed.set(why);
+        }
+    }
+
+    /// Answers a query of `M`, the machine that this was made of.
+    ///
+    /// # Errors
+    /// Where the machine panics, or has failed before.
+    pub(super) fn query<M: StateMachine>(
+        &self,
+        query: M::Query,
+    ) -> Result<M::QueryResult, Stopped> {
+        let machine: &dyn Any = &*self.machine;
+        let answer = guard(&self.failed, || {
+            let machine = machine.downcast_ref::<Typed<M>>();
+            let machine = machine.expect("a group is asked what its own machine answers");
+            machine.machine.query(query)
+        });
+        answer.ok_or_else(|| self.failed().cloned().unwrap_or(Stopped::ShutDown))
+    }
+}
+
+/// Runs code of the application's; `None` where it panics, or has failed before: its state may be
+/// torn then.
+fn guard<R>(failed: &Failed, run: impl FnOnce() -> R) -> Option<R> {
+    guard_with(failed, Stopped::Panicked, run)
+}
+
+/// The same, which makes the error of the words of a panic.
+fn guard_with<R>(
+    failed: &Failed,
+    error: impl FnOnce(String) -> Stopped,
+    run: impl FnOnce() -> R,
+) -> Option<R> {
+    if failed.get().is_some() {
+        return None;
+    }
+    match catch_unwind(AssertUnwindSafe(run)) {
+        Ok(result) => Some(result),
+        Err(payload) => {
+            // Set once: another panic cannot come after it.
+            let _ = failed.set(error(words(&*payload)));
+            None
+        }
+    }
+}
+
+/// The words of a panic.
+fn words(payload: &(dyn Any + Send)) -> String {
+    let words = payload.downcast_ref::<&str>().copied();
+    let words = words.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+    words.unwrap_or("a panic without words").to_owned()
+}
+
+const fn entry_of(context: ApplyContext) -> Position {
+    Position {
+        term: context.term,
+        index: context.index,
+    }
+}
+
+impl consensus::StateMachine for Erased {
+    type Frozen = Frozen;
+
+    fn signature(&self) -> UniqueId {
+        self.machine.signature()
+    }
+
+    fn expect(&mut self, label: u64) {
+        self.machine.expect(label);
+    }
+
+    fn apply(&mut self, context: ApplyContext, command: &[u8]) -> Bytes {
+        let mut outputs = OutputsBuilder::default();
+        self.apply_batch(context, &mut std::iter::once(command), &mut outputs);
+        let output = outputs.finish(context.index).get(0);
+        // The worker that drives the machine looks for a failure before anything is done with this.
+        output.unwrap_or_default()
+    }
+
+    fn apply_batch(
+        &mut self,
+        context: ApplyContext,
+        commands: &mut dyn Iterator<Item = &[u8]>,
+        outputs: &mut OutputsBuilder,
+    ) {
+        let entry = entry_of(context);
+        if self.skipped.contains(&entry) {
+            let refused = wire::encode(&Answer::<()>::Undecodable);
+            let refused = refused.expect("the number of a variant can be encoded");
+            commands.for_each(|_| outputs.push(&refused));
+            return;
+        }
+        let machine = &mut self.machine;
+        let poisoned = |why| Stopped::Poisoned { entry, why };
+        // What is there after a panic nobody looks at.
+        guard_with(&self.failed, poisoned, || {
+            machine.apply(context, commands, outputs);
+        });
+        self.look();
+    }
+
+    fn freeze(&self) -> Frozen {
+        Frozen {
+            snapshot: guard(&self.failed, || self.machine.snapshot()),
+            failed: self.failed.clone(),
+        }
+    }
+
+    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        let machine = &mut self.machine;
+        let restored = guard(&self.failed, || machine.restore(chunks));
+        self.look();
+        match self.failed() {
+            Some(why) => Err(RestoreError(why.to_string())),
+            None => restored.unwrap_or(Ok(())),
+        }
+    }
+
+    fn put_back(&mut self, context: ApplyContext, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        let entry = entry_of(context);
+        if self.skipped.contains(&entry) {
+            return Err(RestoreError("operators have it passed over".to_owned()));
+        }
+        let machine = &mut self.machine;
+        let poisoned = |why| Stopped::Poisoned { entry, why };
+        if let Some(Err(error)) = guard_with(&self.failed, poisoned, || machine.put_back(chunks)) {
+            // Another build may be able to read it: from here on its members have another state than this one.
+            let _ = self.failed.set(poisoned(error.0));
+        }
+        self.look();
+        Ok(())
+    }
+
+    fn is_canonical(&self) -> bool {
+        self.machine.is_canonical()
+    }
+}
+
+/// The state of a machine at one moment.
+pub(super) struct Frozen {
+    /// `None`: the machine has failed.
+    snapshot: Option<Box<dyn FrozenState + Send>>,
+    failed: Failed,
+}
+
+impl FrozenState for Frozen {
+    fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
+        let snapshot = self.snapshot.as_ref()?;
+        guard(&self.failed, || snapshot.chunks(len)).flatten()
+    }
+
+    fn is_restorable(&self, len: usize) -> bool {
+        let snapshot = self.snapshot.as_ref();
+        let looked = snapshot.and_then(|it| guard(&self.failed, || it.is_restorable(len)));
+        looked.unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use serde::de::DeserializeOwned;
+    use serde::{Deserialize, Serialize};
+    use smalti_base::{unique_id, wire};
+    use smalti_consensus::{Index, StateMachine as _, Term};
+
+    use super::*;
+    use crate::groups::commands::introduced;
+    use crate::groups::{Serialized, Snapshot};
+
+    /// Panics where it is told to, and refuses to have come to 100.
+    #[derive(Default)]
+    struct Fragile(u32);
+
+    impl StateMachine for Fragile {
+        type Command = u32;
+        type Output = u32;
+        type Query = u32;
+        type QueryResult = u32;
+        type Snapshot = Serialized<u32>;
+
+        fn signature(&self) -> UniqueId {
+            unique_id!("fragile")
+        }
+        fn apply(&mut self, command: u32, _context: ApplyContext) -> u32 {
+            assert!(command != 13, "unlucky");
+            self.0 += command;
+            self.0
+        }
+        fn query(&self, add: u32) -> u32 {
+            self.0 + add
+        }
+        fn snapshot(&self) -> Serialized<u32> {
+            Serialized(self.0)
+        }
+        fn restore(&mut self, snapshot: Serialized<u32>) {
+            self.0 = snapshot.0;
+        }
+        fn refusal(&self) -> Option<String> {
+            (self.0 == 100).then(|| "a hundred".to_owned())
+        }
+    }
+
+    /// Where commands are applied in these tests.
+    const ENTRY: Position = Position {
+        term: Term(1),
+        index: Index(1),
+    };
+
+    /// Applies the command that has this encoding.
+    fn apply(machine: &mut Erased, command: &[u8]) -> Bytes {
+        let context = ApplyContext {
+            index: Index(1),
+            term: Term(1),
+            ..ApplyContext::default()
+        };
+        let command = introduced(machine.writer(), command);
+        machine.apply(context, &command)
+    }
+
+    #[test]
+    fn commands_and_states_go_through() {
+        let mut machine = Erased::new(Fragile::default());
+        let answer = apply(&mut machine, &wire::encode(&7_u32).unwrap());
+        assert_eq!(wire::decode(&answer), Ok(Answer::Output(7_u32)));
+        let chunks = machine.freeze().chunks(1).unwrap();
+        let mut other = Erased::new(Fragile::default());
+        other.restore(&chunks).unwrap();
+        assert_eq!(other.query::<Fragile>(1), Ok(8));
+    }
+
+    /// A count whose states are compared among members.
+    #[derive(Default)]
+    struct Compared(u8);
+
+    struct Exact(u8);
+
+    impl Snapshot for Exact {
+        const CANONICAL: bool = true;
+
+        fn chunks(&self, _: usize) -> Vec<Bytes> {
+            vec![Bytes::copy_from_slice(&[self.0])]
+        }
+        fn from_chunks(chunks: &[Bytes]) -> Result<Self, RestoreError> {
+            Ok(Self(chunks[0][0]))
+        }
+    }
+
+    impl StateMachine for Compared {
+        type Command = u8;
+        type Output = ();
+        type Query = ();
+        type QueryResult = u8;
+        type Snapshot = Exact;
+        const COMMANDS_DESCRIBE_THEMSELVES: bool = true;
+
+        fn signature(&self) -> UniqueId {
+            unique_id!("compared")
+        }
+        fn apply(&mut self, command: u8, _context: ApplyContext) {
+            self.0 += command;
+        }
+        fn query(&self, (): ()) -> u8 {
+            self.0
+        }
+        fn snapshot(&self) -> Exact {
+            Exact(self.0)
+        }
+        fn restore(&mut self, snapshot: Exact) {
+            self.0 = snapshot.0;
+        }
+    }
+
+    #[test]
+    fn a_state_that_is_digested_after_another_has_taken_its_place_is_not_compared() {
+        let mut machine = Erased::new(Compared::default());
+        let initial = machine.freeze().chunks(1).unwrap();
+        let context = ApplyContext {
+            index: Index(1),
+            term: Term(1),
+            ..ApplyContext::default()
+        };
+        machine.apply(context, &[7]);
+        let former = machine.freeze();
+        assert!(former.chunks(1).is_some());
+        assert_eq!(machine.digested().take().len(), 1);
+        machine.restore(&initial).unwrap();
+        // As where somebody asks what a generation held that was discarded for another.
+        assert!(former.chunks(1).is_some());
+        assert_eq!(machine.digested().take(), []);
+    }
+
+    /// Adds up what it is given at once, and gives each the sum; where that is 13, it gives
+    /// nothing.
+    #[derive(Default)]
+    struct Together(Vec<u32>);
+
+    impl StateMachine for Together {
+        type Command = u32;
+        type Output = u32;
+        type Query = ();
+        type QueryResult = Vec<u32>;
+        type Snapshot = Serialized<Vec<u32>>;
+
+        fn signature(&self) -> UniqueId {
+            unique_id!("together")
+        }
+        fn apply(&mut self, _: u32, _context: ApplyContext) -> u32 {
+            unreachable!("it takes several at once")
+        }
+        fn apply_batch(
+            &mut self,
+            commands: impl Iterator<Item = u32>,
+            _context: ApplyContext,
+            output: impl FnMut(u32),
+        ) {
+            let commands: Vec<u32> = commands.collect();
+            let sum = commands.iter().sum();
+            self.0.push(sum);
+            let outputs = if sum == 13 { 0 } else { commands.len() };
+            std::iter::repeat_n(sum, outputs).for_each(output);
+        }
+        fn query(&self, (): ()) -> Vec<u32> {
+            self.0.clone()
+        }
+        fn snapshot(&self) -> Serialized<Vec<u32>> {
+            Serialized(self.0.clone())
+        }
+        fn restore(&mut self, snapshot: Serialized<Vec<u32>>) {
+            self.0 = snapshot.0;
+        }
+    }
+
+    /// What a machine answers to commands that are applied at once.
+    fn apply_batch<T: DeserializeOwned>(
+        machine: &mut Erased,
+        commands: &[&[u8]],
+    ) -> Vec<Answer<T>> {
+        let context = ApplyContext {
+            index: Index(1),
+            term: Term(1),
+            ..ApplyContext::default()
+        };
+        let commands = commands.iter();
+        let commands: Vec<_> = commands
+            .map(|command| introduced(machine.writer(), command))
+            .collect();
+        let mut outputs = OutputsBuilder::default();
+        machine.apply_batch(context, &mut commands.iter().map(|it| &**it), &mut outputs);
+        let outputs = outputs.finish(context.index);
+        let outputs = outputs.iter().flatten();
+        outputs
+            .map(|output| wire::decode(output).unwrap())
+            .collect()
+    }
+
+    #[test]
+    fn commands_that_follow_each_other_are_applied_at_once() {
+        let mut machine = Erased::new(Together::default());
+        let commands: [&[u8]; 5] = [&[1], &[2], &[0xff; 9], &[0xff; 9], &[4]];
+        let (three, four) = (Answer::Output(3_u32), Answer::Output(4));
+        assert_eq!(
+            apply_batch(&mut machine, &commands),
+            [
+                Answer::Output(3),
+                three,
+                Answer::Undecodable,
+                Answer::Undecodable,
+                four
+            ]
+        );
+        assert_eq!(machine.query::<Together>(()), Ok(vec![3, 4]));
+        assert_eq!(
+            apply_batch::<u32>(&mut Erased::new(Fragile(5)), &commands).len(),
+            5
+        );
+    }
+
+    #[test]
+    fn a_machine_that_gives_fewer_outputs_than_it_took_commands_is_stopped() {
+        let mut machine = Erased::new(Together::default());
+        apply_batch::<u32>(&mut machine, &[&[6], &[7]]);
+        let words = machine.failed().unwrap().to_string();
+        assert!(words.contains("one output for each command"), "{words}");
+        assert_eq!(apply_batch::<u32>(&mut machine, &[&[1]]), []);
+    }
+
+    #[test]
+    fn bytes_that_are_no_command_are_answered_and_change_nothing() {
+        let mut machine = Erased::new(Fragile::default());
+        let answer = apply(&mut machine, &[0xff; 9]);
+        assert_eq!(wire::decode(&answer), Ok(Answer::<u32>::Undecodable));
+        assert_eq!(
+            (machine.query::<Fragile>(0), machine.failed()),
+            (Ok(0), None)
+        );
+    }
+
+    #[test]
+    fn bytes_that_nest_without_end_are_no_command_and_no_state() {
+        #[derive(Serialize, Deserialize)]
+        struct Chain(Option<Box<Chain>>);
+
+        /// Does nothing.
+        struct Idle;
+
+        impl StateMachine for Idle {
+            type Command = Chain;
+            type Output = ();
+            type Query = ();
+            type QueryResult = ();
+            type Snapshot = Serialized<Chain>;
+
+            fn signature(&self) -> UniqueId {
+                unique_id!("idle")
+            }
+            fn apply(&mut self, _command: Chain, _context: ApplyContext) {}
+            fn query(&self, (): ()) {}
+            fn snapshot(&self) -> Serialized<Chain> {
+                Serialized(Chain(None))
+            }
+            fn restore(&mut self, _snapshot: Serialized<Chain>) {}
+        }
+
+        let endless = Bytes::from(vec![1; 1 << 20]);
+        let mut machine = Erased::new(Idle);
+        let answer = apply(&mut machine, &endless);
+        assert_eq!(wire::decode(&answer), Ok(Answer::<()>::Undecodable));
+        let answers = apply_batch(&mut machine, &[&endless, &[0]]);
+        assert_eq!(answers, [Answer::Undecodable, Answer::Output(())]);
+        assert!(machine.restore(&[endless]).is_err());
+        assert!(machine.failed().is_none());
+    }
+
+    #[test]
+    fn a_version_that_goes_on_is_published_and_nothing_is_twice() {
+        /// Notes what is published.
+        #[derive(Default)]
+        struct Publishing(RefCell<Vec<Option<Version>>>);
+        impl StateMachine for Publishing {
+            type Command = ();
+            type Output = ();
+            type Query = ();
+            type QueryResult = Vec<Option<Version>>;
+            type Snapshot = Serialized<()>;
+            fn signature(&self) -> UniqueId {
+                unique_id!("publishing")
+            }
+            fn apply(&mut self, (): (), _: ApplyContext) {}
+            fn query(&self, (): ()) -> Vec<Option<Version>> {
+                self.0.borrow().clone()
+            }
+            fn snapshot(&self) -> Serialized<()> {
+                Serialized(())
+            }
+            fn restore(&mut self, _: Serialized<()>) {}
+            fn publish(&self, version: Option<Version>) {
+                self.0.borrow_mut().push(version);
+            }
+        }
+        let version = |index| {
+            Some(Version {
+                generation: consensus::Generation(Digest::from_bytes([1; 32])),
+                index: Index(index),
+            })
+        };
+        let mut machine = Erased::new(Publishing::default());
+        machine.publish(None);
+        machine.publish(version(1));
+        apply(&mut machine, &wire::encode(&()).unwrap());
+        machine.publish(version(2));
+        machine.publish(version(2));
+        machine.publish(version(3));
+        let published = machine.query::<Publishing>(());
+        assert_eq!(published, Ok([1, 2, 3].map(version).into()));
+    }
+
+    #[test]
+    fn after_a_panic_nothing_is_applied_answered_or_saved() {
+        let mut machine = Erased::new(Fragile::default());
+        apply(&mut machine, &wire::encode(&13_u32).unwrap());
+        let unlucky = Stopped::Poisoned {
+            entry: ENTRY,
+            why: "unlucky".to_owned(),
+        };
+        assert_eq!(machine.failed(), Some(&unlucky));
+        assert!(apply(&mut machine, &wire::encode(&1_u32).unwrap()).is_empty());
+        assert_eq!(machine.query::<Fragile>(0), Err(unlucky));
+        assert_eq!(machine.freeze().chunks(8), None);
+        assert!(machine.restore(&[]).is_err());
+    }
+
+    #[test]
+    fn an_entry_that_is_skipped_is_refused_and_others_are_applied() {
+        let mut machine = Erased::new(Fragile::default()).skipping([ENTRY].into());
+        let answer = apply(&mut machine, &wire::encode(&13_u32).unwrap());
+        assert_eq!(wire::decode(&answer), Ok(Answer::<u32>::Undecodable));
+        let context = ApplyContext {
+            index: Index(2),
+            term: Term(1),
+            ..ApplyContext::default()
+        };
+        let command = introduced(machine.writer(), &wire::encode(&1_u32).unwrap());
+        let answer = machine.apply(context, &command);
+        assert_eq!(wire::decode(&answer), Ok(Answer::Output(1_u32)));
+    }
+
+    #[test]
+    fn a_state_that_is_refused_is_the_end() {
+        let refused = Stopped::Refused("a hundred".to_owned());
+        let mut machine = Erased::new(Fragile::default());
+        apply(&mut machine, &wire::encode(&100_u32).unwrap());
+        assert_eq!(machine.failed(), Some(&refused));
+        assert_eq!(machine.freeze().chunks(8), None);
+        let mut other = Erased::new(Fragile::default());
+        let mut chunks = Erased::new(Fragile::default()).freeze().chunks(8).unwrap();
+        chunks.splice(1.., Serialized(100_u32).chunks(8));
+        assert!(other.restore(&chunks).is_err());
+        assert_eq!(other.failed(), Some(&refused));
+    }
+}

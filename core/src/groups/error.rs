@@ -1,0 +1,357 @@
+//! What can go wrong with a group.
+
+use std::fmt;
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::schema;
+use smalti_consensus::keys::WriteKeyMismatch;
+use smalti_consensus::{
+    COMMAND_LEN_MAX, ConfigError, Difference, Generation, Index, Position, ReadError, StopReason,
+    StorageError,
+};
+
+/// A group cannot be joined.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum JoinError {
+    /// The configuration makes no sense.
+    #[error("the configuration of consensus: {0}")]
+    Config(#[from] ConfigError),
+    /// The write key and the write verifier do not belong together.
+    #[error(transparent)]
+    WriteKey(#[from] WriteKeyMismatch),
+    /// This node is in the group already.
+    #[error("this node is in group {} already: clone its handle, or leave it first", .0.short())]
+    AlreadyJoined(GroupId),
+    /// Durable storage was asked for, and the node has no data directory.
+    #[error(
+        "durable storage needs a data directory: give one by NetworkBuilder::with_data_dir, or use Storage::InMemory"
+    )]
+    NoDataDir,
+    /// The group was kept on disk here before, and is to be kept in memory now. Nothing was changed.
+    #[error(
+        "the data directory has group {}, and the node is to keep it in memory now: join it with Storage::Durable as before", .0.short()
+    )]
+    StoredBefore(GroupId),
+    /// The store gave back something that cannot be used, or nothing.
+    #[error("the store of group {}: {error}", .group.short())]
+    Storage {
+        /// The group.
+        group: GroupId,
+        /// Why.
+        error: StorageError,
+    },
+    /// What the store holds is no state of this machine.
+    #[error("the store of group {} cannot be restored: {why}", .group.short())]
+    Restore {
+        /// The group.
+        group: GroupId,
+        /// Why.
+        why: String,
+    },
+    /// The node's entry in the catalog has no room for another group.
+    #[error("the group cannot be announced: {0}")]
+    Announce(#[from] crate::discovery::Error),
+    /// The node is shutting down.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+}
+
+/// Why a group does nothing any more on this node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Stopped {
+    /// The node has left the group, or its last handle was dropped.
+    #[error("this node has left the group")]
+    Left,
+    /// The node has shut down.
+    #[error("the node has shut down")]
+    ShutDown,
+    /// The store failed.
+    #[error("{0}")]
+    Storage(StorageError),
+    /// A snapshot of another member is no state of this machine.
+    #[error("the snapshot of another member cannot be restored: {0}")]
+    Snapshot(String),
+    /// The group has come to rules that this node does not know, or has another state machine. Nothing that the node has stored is
+    /// changed.
+    #[error("{0}")]
+    Differs(Difference),
+    /// The state machine has panicked, or what runs it.
+    #[error("the state machine has panicked: {0}; its state on this node is lost")]
+    Panicked(String),
+    /// The group has committed a command that this node's version of the application cannot read, and others can: start a version
+    /// that knows it. Nothing that the node has stored is changed.
+    #[error("this node cannot read a command of the group, which other members can: {0}")]
+    Unreadable(Box<schema::Difference>),
+    /// The state machine has panicked at this entry of the log. Nothing of the entry was acknowledged. Where every member stops there, and
+    /// does so again after each restart, start all of them with
+    /// [`skip_entry`](super::GroupBuilder::skip_entry).
+    #[error(
+        "the state machine has panicked at entry {entry} of the log: {why}. Where that happens on every node, mend the state machine, or have all nodes \
+         pass over the entry: smalti group skip GROUP {entry}"
+    )]
+    Poisoned {
+        /// The entry.
+        entry: Position,
+        /// The words of the panic.
+        why: String,
+    },
+    /// The state of this node is another one than a majority of the voters has after the same entries, the last of which is this one. Leave
+    /// the group on this node, and join it again: it gets the state of the others.
+    #[error("this node holds something else than a majority of the group after entry {0}")]
+    Diverged(Index),
+    /// The state machine [refuses](super::StateMachine::refusal) the state that the group has.
+    #[error("the state machine of this node cannot have the group's state: {0}")]
+    Refused(String),
+}
+
+impl From<StopReason> for Stopped {
+    fn from(reason: StopReason) -> Self {
+        match reason {
+            StopReason::Left => Self::Left,
+            StopReason::Storage(error) => Self::Storage(error),
+            StopReason::Snapshot(why) => Self::Snapshot(why),
+            StopReason::Differs(difference) => Self::Differs(difference),
+        }
+    }
+}
+
+/// What became of a command that gave no output. Where it is certain that the command was not and
+/// never will be applied, it is given back.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CommandError<C> {
+    /// It has no encoding. Not applied.
+    Unencodable {
+        /// The command.
+        command: C,
+        /// Why.
+        error: smalti_base::wire::EncodeError,
+    },
+    /// A voter has another version of the application, to which the command would mean less or nothing. Not applied. It can be
+    /// executed once that node is upgraded.
+    Unreadable {
+        /// The command.
+        command: C,
+        /// The voter.
+        peer: PeerId,
+        /// What it cannot read; `there` is what it has.
+        difference: Box<schema::Difference>,
+    },
+    /// It is longer than 8 MiB when encoded. Not applied.
+    TooLong {
+        /// The command.
+        command: C,
+        /// Its length in bytes, with what says of which type it is: eight bytes, and the schema with the first commands.
+        len: usize,
+    },
+    /// Commands that nobody has decided on fill the queue of this node. Not applied.
+    Busy(C),
+    /// This node may only read: it knows the group's write verifier, and not the key. Not sent.
+    ReadOnly(C),
+    /// It was given up after the group's command timeout, before it was applied. Never applied.
+    TimedOut(C),
+    /// The group has stopped on this node before the command was sent. Never applied.
+    Stopped {
+        /// The command.
+        command: C,
+        /// Why.
+        why: Stopped,
+    },
+    /// The members of the group do not understand the command. Not applied.
+    Refused(C),
+    /// It may have been applied or not, once at most: nobody could be asked in time, its session
+    /// had ended, or the group stopped on this node first.
+    Unknown,
+    /// The generation of the group that it was sent to was discarded for another one. Whatever became of
+    /// it there is no part of what goes on, in which it can be executed anew.
+    Discarded {
+        /// The command.
+        command: C,
+        /// The generation that has ended.
+        generation: Generation,
+        /// The one that goes on.
+        into: Generation,
+    },
+    /// It was applied, once; what it gave is no longer kept.
+    OutputLost,
+    /// It was applied, once; its output is not what this node's machine gives.
+    Undecodable(smalti_base::wire::DecodeError),
+}
+
+impl<C> CommandError<C> {
+    /// The command, where it is certain that it is not part of the group's history and never will
+    /// be.
+    #[must_use]
+    pub fn into_command(self) -> Option<C> {
+        match self {
+            Self::Unencodable { command, .. }
+            | Self::Unreadable { command, .. }
+            | Self::TooLong { command, .. }
+            | Self::Busy(command)
+            | Self::ReadOnly(command)
+            | Self::TimedOut(command)
+            | Self::Discarded { command, .. }
+            | Self::Stopped { command, .. }
+            | Self::Refused(command) => Some(command),
+            Self::Unknown | Self::OutputLost | Self::Undecodable(_) => None,
+        }
+    }
+
+    /// Whether it is certain that the command was not applied and never will be, not even in a
+    /// generation of the group that was [discarded](Self::Discarded).
+    ///
+    /// But for one that forked: where an operator, or patience, has a part of the group [go on
+    /// without proof](super::GroupEvent::Recovered) although the others live, that part has the
+    /// commands that were open in its log then, whatever the others decide on them.
+    #[must_use]
+    pub const fn is_rejected(&self) -> bool {
+        !matches!(
+            self,
+            Self::Unknown | Self::Discarded { .. } | Self::OutputLost | Self::Undecodable(_)
+        )
+    }
+
+    /// The same error of another form of the command.
+    pub(crate) fn map<D>(self, change: impl FnOnce(C) -> D) -> CommandError<D> {
+        match self {
+            Self::Unencodable { command, error } => CommandError::Unencodable {
+                command: change(command),
+                error,
+            },
+            Self::Unreadable {
+                command,
+                peer,
+                difference,
+            } => CommandError::Unreadable {
+                command: change(command),
+                peer,
+                difference,
+            },
+            Self::TooLong { command, len } => CommandError::TooLong {
+                command: change(command),
+                len,
+            },
+            Self::Busy(command) => CommandError::Busy(change(command)),
+            Self::ReadOnly(command) => CommandError::ReadOnly(change(command)),
+            Self::TimedOut(command) => CommandError::TimedOut(change(command)),
+            Self::Stopped { command, why } => CommandError::Stopped {
+                command: change(command),
+                why,
+            },
+            Self::Refused(command) => CommandError::Refused(change(command)),
+            Self::Unknown => CommandError::Unknown,
+            Self::Discarded {
+                command,
+                generation,
+                into,
+            } => CommandError::Discarded {
+                command: change(command),
+                generation,
+                into,
+            },
+            Self::OutputLost => CommandError::OutputLost,
+            Self::Undecodable(error) => CommandError::Undecodable(error),
+        }
+    }
+}
+
+impl<C> fmt::Display for CommandError<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unencodable { error, .. } => write!(f, "the command cannot be encoded: {error}"),
+            Self::Unreadable {
+                peer, difference, ..
+            } => write!(
+                f,
+                "member {} runs another version of the application, which cannot read the command: {difference}",
+                peer.short()
+            ),
+            Self::TooLong { len, .. } => write!(
+                f,
+                "the command has {len} bytes when encoded; the limit is {COMMAND_LEN_MAX}: split it"
+            ),
+            Self::Busy(_) => f.write_str(
+                "too many commands wait for the group already; wait for some of them to end",
+            ),
+            Self::ReadOnly(_) => f.write_str(
+                "this node may only read: join the group with its write key to execute commands",
+            ),
+            Self::Discarded {
+                generation, into, ..
+            } => write!(
+                f,
+                "the group existed twice, and generation {generation}, to which the command was sent, was discarded for {into}; execute it again"
+            ),
+            Self::TimedOut(_) => f.write_str(
+                "the group did not take the command in time, and never will: is a majority of its voters up?",
+            ),
+            Self::Stopped { why, .. } => write!(f, "the command was not sent: {why}"),
+            Self::Refused(_) => {
+                f.write_str("the members of the group do not understand the command")
+            }
+            Self::Unknown => {
+                f.write_str("the command may have been applied or not: nobody could be asked in time")
+            }
+            Self::OutputLost => {
+                f.write_str("the command was applied, and what it gave is no longer kept")
+            }
+            Self::Undecodable(error) => {
+                write!(f, "the command was applied, and its output cannot be read: {error}")
+            }
+        }
+    }
+}
+
+// Commands need not be printable for their errors to be.
+impl<C> fmt::Debug for CommandError<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = match self {
+            Self::Unencodable { .. } => "Unencodable",
+            Self::Unreadable { .. } => "Unreadable",
+            Self::TooLong { .. } => "TooLong",
+            Self::Busy(_) => "Busy",
+            Self::ReadOnly(_) => "ReadOnly",
+            Self::Discarded { .. } => "Discarded",
+            Self::TimedOut(_) => "TimedOut",
+            Self::Stopped { .. } => "Stopped",
+            Self::Refused(_) => "Refused",
+            Self::Unknown => "Unknown",
+            Self::OutputLost => "OutputLost",
+            Self::Undecodable(_) => "Undecodable",
+        };
+        write!(f, "{name}({self})")
+    }
+}
+
+impl<C> std::error::Error for CommandError<C> {}
+
+/// A query was not answered.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum QueryError {
+    /// Too many wait already.
+    #[error("too many queries wait for the group already; wait for some of them to end")]
+    Busy,
+    /// The generation of the group that was asked was discarded for another one.
+    #[error("the group existed twice, and the side that was asked was discarded; ask again")]
+    Discarded,
+    /// No majority confirmed in time that the leader still leads.
+    #[error("no majority of the group's voters answered in time; try again")]
+    TimedOut,
+    /// The group has stopped on this node.
+    #[error("the query was not answered: {0}")]
+    Stopped(Stopped),
+}
+
+impl QueryError {
+    pub(super) fn of(error: ReadError, why: impl FnOnce() -> Stopped) -> Self {
+        match error {
+            ReadError::Busy => Self::Busy,
+            ReadError::Discarded => Self::Discarded,
+            ReadError::TimedOut => Self::TimedOut,
+            ReadError::Stopped => Self::Stopped(why()),
+        }
+    }
+}

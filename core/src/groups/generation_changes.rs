@@ -1,0 +1,94 @@
+//! How a node has come from one generation of a group to another.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::event::{Discarded, Recovery};
+
+/// Changes that are kept until the application takes them.
+const KEPT_MAX: usize = 4;
+
+/// How a node has come from one generation of a group to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GenerationChange {
+    /// A split brain has ended: the group existed twice, and the side that the node belonged to was discarded.
+    Discarded(Arc<Discarded>),
+    /// The group goes on in another generation from what was left of the one before.
+    Recovered(Arc<Recovery>),
+}
+
+/// Changes that the application has not taken yet, and those after them.
+#[derive(Debug, Default)]
+pub(super) struct GenerationChanges(Mutex<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    /// With their numbers.
+    kept: VecDeque<(u64, GenerationChange)>,
+    latest: u64,
+}
+
+impl GenerationChanges {
+    /// Keeps a change, and gives its number.
+    pub(super) fn add(&self, change: GenerationChange) -> u64 {
+        let mut inner = self.lock();
+        inner.latest += 1;
+        let number = inner.latest;
+        // The oldest goes when there are too many: its number tells that it is missing.
+        if inner.kept.len() == KEPT_MAX {
+            inner.kept.pop_front();
+        }
+        inner.kept.push_back((number, change));
+        number
+    }
+
+    pub(super) fn take(&self) -> Vec<(u64, GenerationChange)> {
+        std::mem::take(&mut self.lock().kept).into()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Kept> {
+        // Every change is whole when the lock is released, also by a panic.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::Digest;
+    use smalti_consensus::{self as consensus, Generation, Index, Version};
+
+    use super::*;
+
+    fn change(n: u8) -> GenerationChange {
+        let generation = |n| Generation(Digest::from_bytes([n; 32]));
+        GenerationChange::Discarded(Arc::new(Discarded::from(consensus::Discarded {
+            version: Version {
+                generation: generation(n),
+                index: Index(1),
+            },
+            into: generation(n + 1),
+            commands: 0,
+            commands_in_all: 0,
+            state: Vec::new(),
+        })))
+    }
+
+    #[test]
+    fn passages_wait_to_be_taken_and_numbers_show_which_are_gone() {
+        let generation_changes = GenerationChanges::default();
+        assert_eq!(generation_changes.take(), []);
+        for n in 1..=6 {
+            assert_eq!(generation_changes.add(change(n)), u64::from(n));
+        }
+        let numbers: Vec<u64> = generation_changes
+            .take()
+            .iter()
+            .map(|(number, _)| *number)
+            .collect();
+        assert_eq!(numbers, [3, 4, 5, 6]);
+        generation_changes.add(change(7));
+        assert_eq!(generation_changes.take(), [(7, change(7))]);
+        assert_eq!(generation_changes.take(), []);
+    }
+}

@@ -1,0 +1,287 @@
+//! The public handle of a group.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::schema::Schema;
+use smalti_base::time::Instant;
+use smalti_consensus::{Config, Index, Position};
+use tracing::Instrument;
+
+use super::error::{CommandError, QueryError};
+use super::event::GroupEvent;
+use super::generation_changes::GenerationChange;
+use super::inbox::Event;
+use super::machine::{NoOp, StateMachine};
+use super::membership::Membership;
+use super::pending::{Executed, Pending, PendingMany};
+use super::query::{self, Consistency, Queried};
+use super::view::{Bonds, GroupStatus, When};
+use crate::task::events::Events;
+use crate::task::watched::Watched;
+
+/// A group on this node: sends commands, asks queries, and says where the group stands.
+///
+/// A clone is the same membership. When the last clone is dropped the node leaves the group if it
+/// keeps nothing on disk, and otherwise goes away as for a restart. [`leave`](Self::leave) leaves
+/// for good.
+pub struct Group<M: StateMachine = NoOp> {
+    membership: Arc<Membership>,
+    /// The worker runs a machine of exactly this type: the handle must not pass for one of a
+    /// subtype's.
+    machine: PhantomData<fn(M) -> M>,
+}
+
+impl<M: StateMachine> Clone for Group<M> {
+    fn clone(&self) -> Self {
+        Self::new(self.membership.clone())
+    }
+}
+
+impl<M: StateMachine> fmt::Debug for Group<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Group")
+            .field("id", &self.id())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<M: StateMachine> Group<M> {
+    /// A handle of `membership`, whose worker runs an `M`.
+    pub(super) const fn new(membership: Arc<Membership>) -> Self {
+        Self {
+            membership,
+            machine: PhantomData,
+        }
+    }
+
+    /// The group's id: the digest of its key and of all that its members agree on.
+    #[must_use]
+    pub fn id(&self) -> GroupId {
+        self.membership.group
+    }
+
+    /// How consensus is run.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.membership.config
+    }
+
+    /// Where this node stands in the group.
+    #[must_use]
+    pub fn status(&self) -> GroupStatus {
+        self.membership.status.get()
+    }
+
+    /// The leader, as far as this node knows.
+    #[must_use]
+    pub fn leader(&self) -> Option<PeerId> {
+        self.status().leader
+    }
+
+    /// Whether this node leads, as far as it knows.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.status().is_leader()
+    }
+
+    /// How far this node knows the log to be committed.
+    #[must_use]
+    pub fn committed(&self) -> Index {
+        self.status().committed
+    }
+
+    /// Where this node's log ends.
+    #[must_use]
+    pub fn log_position(&self) -> Position {
+        self.status().last
+    }
+
+    /// Conditions to wait for.
+    #[must_use]
+    pub fn when(&self) -> When {
+        When::new(
+            self.membership.status.clone(),
+            self.membership.events.clone(),
+        )
+    }
+
+    /// Completes when commands can be written, or when the group has stopped. Gives whether that was within the command timeout.
+    pub(crate) async fn begins(&self) -> bool {
+        self.membership.begins().await
+    }
+
+    /// Waits a moment before something is tried again, and notes when it has failed for the first time. Gives at once that there is no time left, once the
+    /// command timeout has passed since then.
+    pub(crate) async fn may_try_again(&self, failed_since: &mut Option<Instant>) -> bool {
+        self.membership.may_try_again(failed_since).await
+    }
+
+    /// Looks whether all voters can read values in a command, which are written in `schema`, where those that are `present` are
+    /// written in others.
+    ///
+    /// # Errors
+    /// [`CommandError::Unreadable`].
+    pub(crate) fn judge<'a>(
+        &self,
+        schema: &Schema,
+        values: &(impl Iterator<Item = &'a [u8]> + Clone),
+        present: &(impl Iterator<Item = &'a Schema> + Clone),
+    ) -> Result<(), CommandError<()>> {
+        let judged = self.membership.writer.judge(schema, values, present);
+        judged.map_err(CommandError::from)
+    }
+
+    /// The status, to be watched.
+    pub(crate) fn watched(&self) -> &Arc<Watched<GroupStatus>> {
+        &self.membership.status
+    }
+
+    /// What happens from now on. What was before is in the [status](Self::status), and the
+    /// generations that the node has come through in [`take_generation_changes`](Self::take_generation_changes).
+    #[must_use]
+    pub fn events(&self) -> Events<GroupEvent> {
+        Events::new(&self.membership.notices)
+    }
+
+    /// How this node has come from one generation of the group to another since it joined, with the
+    /// states that were discarded: all that was not taken yet, the oldest first, each with its
+    /// number. They are numbered from 1, and the [status](GroupStatus::generation_changes) has the number of
+    /// the latest.
+    ///
+    /// Unlike [events](Self::events) they wait for whoever looks for them; [`When::generation_changed`] tells
+    /// that there are some. The latest four are kept: where more have come meanwhile their numbers
+    /// show a gap. All handles take from the same. Nothing is kept across a restart of the node.
+    #[must_use = "what was taken is not kept any more"]
+    pub fn take_generation_changes(&self) -> Vec<(u64, GenerationChange)> {
+        self.membership.generation_changes.take()
+    }
+
+    /// The bonds with the other members, at this moment.
+    #[must_use]
+    pub fn bonds(&self) -> Bonds {
+        let switchboard = &self.membership.switchboard;
+        Bonds(switchboard.topology(self.id()))
+    }
+
+    /// Executes a command and gives what the state machine made of it. When it returns, the command
+    /// is committed by a majority of the voters, durably where the group is, and applied on this
+    /// node.
+    ///
+    /// It is applied exactly once, however often it has to be sent. Commands of one handle are
+    /// applied in the order in which they were first polled, unless they have to wait before they
+    /// are sent: then each goes when it is polled again. One that is executed after another was
+    /// [fed](Self::feed) is applied after it in any case.
+    ///
+    /// Where it is dropped before it ends, the command may still be applied. Waits for at most
+    /// twice the [command timeout](super::GroupBuilder::with_command_timeout), and before that
+    /// while 65,536 commands or 64 MiB of this node wait already.
+    ///
+    /// # Errors
+    /// [`CommandError`]. It tells what was certainly not applied, and is given back, from what may
+    /// have been.
+    pub async fn execute(
+        &self,
+        command: M::Command,
+    ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
+        let span = tracing::debug_span!("execute", group = %self.membership.name);
+        let executed = async { self.feed(command).await?.await };
+        executed.instrument(span).await
+    }
+
+    /// Executes commands, in their order. Other commands may come between them; they share entries
+    /// of the log, so this is far cheaper than one at a time.
+    ///
+    /// Gives one result for each. What holds of [`execute`](Self::execute) holds of each.
+    pub async fn execute_many(
+        &self,
+        commands: impl IntoIterator<Item = M::Command>,
+    ) -> Vec<Result<Executed<M::Output>, CommandError<M::Command>>> {
+        let span = tracing::debug_span!("execute", group = %self.membership.name);
+        let executed = async { self.feed_many(commands).await.await };
+        executed.instrument(span).await
+    }
+
+    /// Hands over a command without waiting for its outcome, which the future that is returned
+    /// gives. Dropping that future takes nothing back.
+    ///
+    /// Waits while 65,536 commands or 64 MiB of this node wait already. Cancellation safe: where it
+    /// is dropped before it ends, the command is not sent.
+    ///
+    /// # Errors
+    /// [`CommandError`], where the command was not sent.
+    pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
+        Pending::feed(&self.membership, command).await
+    }
+
+    /// Hands over commands, in their order, without waiting for their outcomes, which the future
+    /// that is returned gives, one for each. Dropping that future takes nothing back.
+    ///
+    /// Waits as [`feed`](Self::feed) does. Where it is dropped before it ends, some of the commands
+    /// may have been sent.
+    pub async fn feed_many(
+        &self,
+        commands: impl IntoIterator<Item = M::Command>,
+    ) -> PendingMany<M> {
+        PendingMany::feed(&self.membership, commands).await
+    }
+
+    /// Asks about the state.
+    ///
+    /// Cancellation safe. Waits for at most [`query_timeout`](Config::query_timeout) where it is
+    /// [`Strong`](Consistency::Strong).
+    ///
+    /// # Errors
+    /// [`QueryError`].
+    pub async fn query(
+        &self,
+        query: M::Query,
+        consistency: Consistency,
+    ) -> Result<Queried<M::QueryResult>, QueryError> {
+        let (query, answer) = query::ask::<M>(query);
+        // Where the group has stopped the query is dropped, and the answer fails.
+        self.membership.tell(Event::Query { query, consistency });
+        let span = tracing::debug_span!("query", group = %self.membership.name, ?consistency);
+        let answer = answer.instrument(span).await;
+        answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.membership.why_stopped())))
+    }
+
+    /// Hands leadership to another voter, where this node leads and there is one that is level with
+    /// it. Done in the background: [`When::is_follower`] tells.
+    pub fn transfer_leadership(&self) {
+        // Lost only where the group has stopped: this node leads nothing then.
+        self.membership.tell(Event::TransferLeadership);
+    }
+
+    /// Has a group that [has lost its quorum](GroupEvent::Stalled) go on from what is left, without proof
+    /// that the others are gone: in another generation, from the best log of the members that this
+    /// node has a bond with. What only the others have is lost, and where they are alive and
+    /// together a majority there are two groups then, one of which is discarded when they meet.
+    ///
+    /// Returns at once; [`GroupEvent::Recovered`] tells. Nothing comes of it where the group goes
+    /// on by itself, nor on a node that [may only read](super::GroupBuilder::with_write_verifier),
+    /// whose log counts for nothing.
+    pub fn recover(&self) {
+        // Lost only where the worker has ended.
+        self.membership.tell(Event::Recover);
+    }
+
+    /// Leaves the group for good: the node votes no longer, and what it keeps of the group on disk
+    /// is removed. All handles are of no use from then on.
+    ///
+    /// Completes when the group has stopped on this node, after the [graceful departure
+    /// window](crate::discovery::Config::graceful_departure_window) at the latest; the last voter
+    /// cannot be replaced and goes without. Cancellation safe: the departure goes on.
+    pub async fn leave(&self) {
+        // Lost only where the group has stopped already.
+        self.membership.tell(Event::Leave);
+        self.ended().await;
+    }
+
+    /// Waits until the group has ended on this node, which may join it again then.
+    pub(crate) async fn ended(&self) {
+        self.membership.ended().await;
+    }
+}

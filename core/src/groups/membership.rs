@@ -1,0 +1,128 @@
+//! The part that all handles of one membership share, whatever the state machine is.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use smalti_base::id::GroupId;
+use smalti_base::time::{Duration, Instant};
+use smalti_consensus::{Commands, Config};
+use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::calls::Outcomes;
+use super::commands::Writer;
+use super::error::Stopped;
+use super::event::GroupEvent;
+use super::generation_changes::GenerationChanges;
+use super::inbox::Event;
+use super::switchboard::Switchboard;
+use super::view::GroupStatus;
+use crate::task::Tasks;
+use crate::task::watched::{Edge, Watched};
+use crate::watch;
+
+/// The most that waiting commands may count for together: so many of them, and so many KiB.
+pub(super) const BUDGET: usize = 65_536;
+
+/// The time until something is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// A group that the node is in, seen from outside its worker, which ends when this is dropped.
+pub(super) struct Membership {
+    pub(super) group: GroupId,
+    /// The group's name for people.
+    pub(super) name: Arc<str>,
+    pub(super) config: Config,
+    pub(super) writer: Arc<Writer>,
+    pub(super) events: mpsc::UnboundedSender<Event>,
+    pub(super) status: Arc<Watched<GroupStatus>>,
+    pub(super) budget: Arc<Semaphore>,
+    pub(super) notices: broadcast::WeakSender<GroupEvent>,
+    pub(super) generation_changes: Arc<GenerationChanges>,
+    pub(super) switchboard: Switchboard,
+    pub(super) closing: CancellationToken,
+    pub(super) ended: watch::Receiver<bool>,
+    pub(super) tasks: Tasks,
+    pub(super) command_timeout: Duration,
+    /// Whether commands can be written as the voters read them: not before the node has been online, since it does not know them.
+    pub(super) knows_voters: AtomicBool,
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        self.closing.cancel();
+    }
+}
+
+impl Membership {
+    /// Puts something into the worker's queue. Gives whether it will be looked at: not where the
+    /// group has stopped.
+    pub(super) fn tell(&self, event: Event) -> bool {
+        self.events.send(event).is_ok()
+    }
+
+    /// Completes when commands can be written, or when the group has stopped. Gives whether that was within the command timeout.
+    pub(super) async fn begins(&self) -> bool {
+        if self.knows_voters.load(Ordering::Relaxed) {
+            return true;
+        }
+        let mut edge = Edge::new(self.status.clone());
+        let online = poll_fn(|cx| edge.poll(cx, |it| it.is_online || it.stopped.is_some()));
+        let limit = self.command_timeout;
+        let is_in_time = self.tasks.timeout(limit, "group online", online).await;
+        self.knows_voters
+            .fetch_or(is_in_time.is_some(), Ordering::Relaxed);
+        is_in_time.is_some()
+    }
+
+    /// See [`Group::may_try_again`](super::Group::may_try_again).
+    pub(super) async fn may_try_again(&self, failed_since: &mut Option<Instant>) -> bool {
+        let runtime = self.tasks.runtime();
+        let now = runtime.now();
+        let next = now + RETRY_PAUSE;
+        if next > *failed_since.get_or_insert(now) + self.command_timeout {
+            return false;
+        }
+        runtime.sleep_until(next, "another try").await;
+        true
+    }
+
+    /// Sends commands that count for `cost`, once the budget allows it. `None`: the group has
+    /// stopped.
+    pub(super) async fn send(
+        &self,
+        commands: Commands,
+        cost: usize,
+    ) -> Option<oneshot::Receiver<Outcomes>> {
+        let permits = u32::try_from(cost).unwrap_or(u32::MAX);
+        // Given back by the worker when the request is answered.
+        self.budget.acquire_many(permits).await.ok()?.forget();
+        self.hand_over(commands, cost)
+    }
+
+    /// The part of [`send`](Self::send) that waits for nothing. It stands alone so that it is
+    /// compiled once: an `async fn` is compiled in each program that awaits it.
+    fn hand_over(&self, commands: Commands, cost: usize) -> Option<oneshot::Receiver<Outcomes>> {
+        let (reply, answer) = oneshot::channel();
+        let event = Event::Execute {
+            commands,
+            cost,
+            reply,
+            sent: self.tasks.runtime().now(),
+        };
+        self.tell(event).then_some(answer)
+    }
+
+    /// Waits until the group has ended on this node, which may join it again then.
+    pub(super) async fn ended(&self) {
+        let mut ended = self.ended.clone();
+        // An error means that the worker is gone.
+        let _ = ended.wait_for(|ended| *ended).await;
+    }
+
+    pub(super) fn why_stopped(&self) -> Stopped {
+        let stopped = self.status.get().stopped;
+        stopped.unwrap_or(Stopped::ShutDown)
+    }
+}

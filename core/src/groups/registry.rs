@@ -1,0 +1,418 @@
+//! The groups of a node: who is in which, what the catalog says of them, and how they end.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
+use smalti_consensus::{Generation, Position, bonds};
+use smalti_discovery::{BootstrapPeer, Catalog, GroupInfo, LocalChange, Selection};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::creation::{self, Creations, Deciders};
+use super::inbox::{Event, Surroundings};
+use super::skipped::SkippedEntries;
+use super::switchboard::Switchboard;
+use super::view::GroupStatus;
+use super::{Stopped, links};
+use crate::connections::{Connections, Listener};
+use crate::discovery::Discovery;
+use crate::groups::metrics::GroupMetrics;
+use crate::groups::{Operation, OperationRefused};
+use crate::meters::GroupMeter;
+use crate::runtime::Nearby;
+use crate::store::Store;
+use crate::task::Tasks;
+use crate::task::watched::Watched;
+use crate::tickets::Gates;
+use crate::{discovery, watch};
+
+/// How long the node waits for its decider to hear that it is gone.
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The groups of a node. A clone is the same node's.
+#[derive(Clone)]
+pub struct Groups(pub(super) Arc<Shared>);
+
+pub(super) struct Shared {
+    pub(super) tasks: Tasks,
+    pub(super) local: PeerId,
+    pub(super) discovery: Discovery,
+    pub(super) switchboard: Switchboard,
+    pub(super) gates: Gates,
+    pub(super) deciders: Deciders,
+    pub(super) store: Option<Store>,
+    pub(super) skipped: SkippedEntries,
+    pub(super) departure_window: Duration,
+    /// Without an id: whoever answers.
+    bootstrap: Vec<Option<PeerId>>,
+    members: Mutex<BTreeMap<GroupId, Joined>>,
+    /// Told when a group was added.
+    added: Notify,
+    shutdown: CancellationToken,
+}
+
+/// A group that the node is in.
+pub(super) struct Joined {
+    /// The group's name for people.
+    pub(super) name: Arc<str>,
+    /// Whether everybody may write who knows the group's key.
+    pub(super) is_open: bool,
+    /// Whether this node may.
+    pub(super) may_write: bool,
+    /// The worker's queue. Sending fails only where the worker has ended, which nothing concerns any more.
+    pub(super) events: mpsc::UnboundedSender<Event>,
+    /// The surroundings that the worker was told last.
+    pub(super) known: Option<Surroundings>,
+    pub(super) status: Arc<Watched<GroupStatus>>,
+    pub(super) meter: Arc<GroupMeter>,
+    pub(super) ended: watch::Receiver<bool>,
+    /// Whether the node keeps what it has of the group on its disk.
+    pub(super) is_durable: bool,
+    /// The group has failed on this node, which may join it again. It is kept so that operators see it.
+    pub(super) is_over: bool,
+}
+
+/// What the groups of a node rest on.
+pub(crate) struct Foundation<'a> {
+    pub(crate) tasks: &'a Tasks,
+    pub(crate) local: PeerId,
+    pub(crate) connections: &'a Connections,
+    pub(crate) discovery: &'a Discovery,
+    pub(crate) gates: &'a Gates,
+    pub(crate) listener: Listener<links::Groups>,
+    pub(crate) creations: Listener<Creations>,
+    /// The node may have had its key before this start.
+    pub(crate) is_known: bool,
+    pub(crate) store: Option<Store>,
+    pub(crate) skipped: SkippedEntries,
+    pub(crate) bootstrap: Vec<BootstrapPeer>,
+    /// Finds others without an address.
+    pub(crate) nearby: Option<Box<dyn Nearby>>,
+    pub(crate) departure_window: Duration,
+    pub(crate) bonds: bonds::Config,
+}
+
+/// Starts to keep bonds. The node is in no group yet.
+pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
+    let tasks = foundation.tasks.child();
+    let switchboard = Switchboard::start(
+        &tasks,
+        foundation.connections,
+        foundation.discovery,
+        foundation.listener,
+        foundation.bonds,
+    );
+    let deciders = Deciders::start(creation::Parts {
+        tasks: &tasks,
+        local: foundation.local,
+        is_known: foundation.is_known,
+        connections: foundation.connections,
+        listener: foundation.creations,
+        discovery: foundation.discovery,
+        first_bootstrap: foundation.bootstrap.first().cloned(),
+        nearby: foundation.nearby,
+        store: foundation.store.clone(),
+    });
+    let groups = Groups(Arc::new(Shared {
+        tasks: tasks.clone(),
+        local: foundation.local,
+        discovery: foundation.discovery.clone(),
+        switchboard,
+        gates: foundation.gates.clone(),
+        deciders,
+        store: foundation.store,
+        skipped: foundation.skipped,
+        departure_window: foundation.departure_window,
+        bootstrap: foundation.bootstrap.iter().map(|peer| peer.id).collect(),
+        members: Mutex::default(),
+        added: Notify::new(),
+        shutdown: CancellationToken::new(),
+    }));
+    tasks.spawn("surroundings of groups", groups.clone().look_around());
+    groups
+}
+
+impl Groups {
+    /// The groups that this node is in, in ascending order.
+    #[must_use]
+    pub fn joined(&self) -> Vec<GroupId> {
+        let members = self.members();
+        let joined = members.iter().filter(|(_, joined)| !joined.is_over);
+        joined.map(|(group, _)| *group).collect()
+    }
+
+    /// Where the node stands in its groups, and what it has measured there.
+    pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
+        let members = self.members();
+        let metrics = members.iter().map(|(group, joined)| GroupMetrics {
+            group: *group,
+            name: joined.name.clone(),
+            status: joined.status.get(),
+            commands: joined.meter.commands.read(),
+            strong_reads: joined.meter.strong_reads.read(),
+            elections: joined.meter.elections.read(),
+        });
+        metrics.collect()
+    }
+
+    /// Has a group of this node do what an operator wants. `is_named`: the operator is one of those that the node was told of, and
+    /// not just any peer.
+    pub(crate) async fn operate(
+        &self,
+        group: GroupId,
+        is_named: bool,
+        operation: Operation,
+    ) -> Result<(), OperationRefused> {
+        let skips = self.begin(group, is_named, operation)?;
+        match skips {
+            Some((of, entry)) if !self.0.skipped.add(group, of, entry).await => {
+                Err(OperationRefused::NotStored)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Tells the group. Gives the entry that is to be passed over and its generation, if that is what is wanted.
+    fn begin(
+        &self,
+        group: GroupId,
+        is_named: bool,
+        operation: Operation,
+    ) -> Result<Option<(Generation, Position)>, OperationRefused> {
+        let members = self.members();
+        let joined = members.get(&group).ok_or(OperationRefused::NotAMember)?;
+        // Peers that may not write to it are not to decide what is kept of it.
+        if !is_named && !joined.is_open {
+            return Err(OperationRefused::Restricted);
+        }
+        let status = joined.status.get();
+        let event = match operation {
+            Operation::TransferLeadership if status.is_leader() => Event::TransferLeadership,
+            Operation::Remove(peer) if status.is_leader() => Event::Remove(peer),
+            Operation::TransferLeadership | Operation::Remove(_) => {
+                return Err(OperationRefused::NotTheLeader);
+            }
+            // Its log counts for nothing.
+            Operation::Recover if !joined.may_write => return Err(OperationRefused::ReadOnly),
+            Operation::Recover if status.stalled.is_some() => Event::Recover,
+            Operation::Recover => return Err(OperationRefused::HasQuorum),
+            Operation::Skip(wanted) => {
+                let is_reached = match status.stopped {
+                    Some(Stopped::Poisoned { entry, .. }) => entry == wanted,
+                    // Those that have stopped were a majority before it came to the entry.
+                    None => !status.is_online && status.applied < wanted.index,
+                    Some(_) => false,
+                };
+                if !joined.is_durable {
+                    return Err(OperationRefused::NotStored);
+                }
+                let skipped = status.generation.filter(|_| is_reached);
+                let skipped = skipped.map(|of| Some((of, wanted)));
+                return skipped.ok_or(OperationRefused::NotPoisoned);
+            }
+        };
+        let told = joined.events.send(event);
+        told.map_err(|_| OperationRefused::NotAMember)?;
+        Ok(None)
+    }
+
+    /// Tells the worker of a group, and gives the group's name; `None` where the node is not in it.
+    pub(super) fn tell_member(&self, group: GroupId, event: Event) -> Option<Arc<str>> {
+        let members = self.members();
+        let joined = members.get(&group)?;
+        joined.events.send(event).ok()?;
+        Some(joined.name.clone())
+    }
+
+    /// Where the node stands in a group, and whether it may write; `None` where it is not in it.
+    pub(super) fn standing(&self, group: GroupId) -> Option<(GroupStatus, bool)> {
+        let members = self.members();
+        let joined = members.get(&group).filter(|joined| !joined.is_over)?;
+        Some((joined.status.get(), joined.may_write))
+    }
+
+    /// How often peers have broken the protocol of bonds since the node's start.
+    pub(crate) fn violations(&self) -> u64 {
+        self.0.switchboard.stats().violations
+    }
+
+    pub(super) fn rng(&self) -> ChaCha8Rng {
+        ChaCha8Rng::from_seed(self.0.tasks.runtime().seed("group"))
+    }
+
+    /// What ends when the node shuts down.
+    pub(super) fn shutdown(&self) -> &CancellationToken {
+        &self.0.shutdown
+    }
+
+    /// Notes that the node is in a group, unless it is already.
+    pub(super) fn enter(&self, group: GroupId, joined: Joined) -> bool {
+        let mut members = self.members();
+        if members.get(&group).is_some_and(|joined| !joined.is_over) {
+            return false;
+        }
+        members.insert(group, joined);
+        drop(members);
+        self.0.added.notify_one();
+        true
+    }
+
+    pub(super) fn exit(&self, group: GroupId) {
+        let mut members = self.members();
+        let Some(joined) = members.get_mut(&group) else {
+            return;
+        };
+        match joined.status.get().stopped {
+            None | Some(Stopped::Left | Stopped::ShutDown) => drop(members.remove(&group)),
+            Some(_) => joined.is_over = true,
+        }
+    }
+
+    /// Announces which generation of the group the node belongs to, until there is nobody left who
+    /// could change it; then that the node is in the group no longer. `first` is told how the first
+    /// announcement went; nothing more is announced where that failed.
+    pub(super) async fn announce(
+        self,
+        group: GroupId,
+        mut generation: watch::Receiver<Option<Generation>>,
+        first: oneshot::Sender<Result<(), discovery::Error>>,
+    ) {
+        let mut first = Some(first);
+        loop {
+            let known = generation.borrow_and_update().map(|it| it.0);
+            let info = GroupInfo { generation: known };
+            let change = LocalChange::SetGroup(group, info);
+            let result = self.0.discovery.change(change).await;
+            let failed = result.is_err();
+            match first.take() {
+                // Nobody listens where the join was given up; the sender of generations is gone
+                // then as well.
+                Some(first) => {
+                    let _ = first.send(result);
+                    if failed {
+                        return;
+                    }
+                }
+                None => {
+                    if let Err(error) = result {
+                        tracing::warn!(group = %group.short(), %error, "a group cannot be announced");
+                    }
+                }
+            }
+            if generation.changed().await.is_err() {
+                break;
+            }
+        }
+        // Fails only where the node has left the network.
+        let _ = self
+            .0
+            .discovery
+            .change(LocalChange::RemoveGroup(group))
+            .await;
+    }
+
+    /// Ends all groups, and then all bonds. Takes as long as the slowest departure does.
+    pub(crate) async fn shut_down(&self) {
+        self.0.shutdown.cancel();
+        let ended: Vec<_> = self.members().values().map(|it| it.ended.clone()).collect();
+        for mut ended in ended {
+            // An error means that the worker is gone.
+            let _ = ended.wait_for(|ended| *ended).await;
+        }
+        let heard = self.0.deciders.heard();
+        // Where it cannot be told, it finds out later that this node is gone.
+        let _ = self
+            .0
+            .tasks
+            .timeout(FAREWELL_TIMEOUT, "farewell to decider", heard)
+            .await;
+        self.0.switchboard.close().await;
+    }
+
+    /// Lets go of the data directory, once no task of the node runs any more.
+    pub(crate) async fn close_disk(&self) {
+        self.0.skipped.close().await;
+    }
+
+    /// Tells groups what the catalog says of them, whenever that changes.
+    async fn look_around(self) {
+        let mut watch = self.0.discovery.catalog_watch();
+        let mut first = self.0.deciders.first();
+        let mut fellows = Selection::default();
+        loop {
+            self.tell(&watch.current(), &mut fellows);
+            crate::select! {
+                () = first.turned() => {},
+                // Fails only where the node shuts down.
+                changed = watch.changed() => if changed.is_err() { return },
+                () = self.0.added.notified() => {},
+            }
+        }
+    }
+
+    /// `fellows` are the peers that share a group with this node.
+    fn tell(&self, catalog: &Catalog, fellows: &mut Selection) {
+        let bootstrap = self.0.bootstrap.iter();
+        let awaits_bootstrap = bootstrap
+            .filter(|peer| **peer != Some(self.0.local))
+            .any(|peer| match peer {
+                Some(peer) => catalog.get(peer).is_none(),
+                None => catalog.peers_count() == 0,
+            })
+            || self.0.deciders.is_searching();
+        let mut members = self.members();
+        // A group that was just joined must hear of all its members at once, or it may be created a second time.
+        if members
+            .values()
+            .any(|membership| membership.known.is_none())
+        {
+            *fellows = Selection::default();
+        }
+        fellows.update(catalog, |entry| {
+            entry
+                .groups()
+                .keys()
+                .any(|group| members.contains_key(group))
+        });
+        let mut found: BTreeMap<GroupId, Surroundings> = BTreeMap::new();
+        // A peer in the catalog is in few groups; this node may be in many.
+        for entry in fellows.peers() {
+            for (group, info) in entry.groups() {
+                if members.contains_key(group) {
+                    let surroundings = found.entry(*group).or_default();
+                    let generation = info.generation.map(Generation);
+                    surroundings.members.insert(*entry.id(), generation);
+                }
+            }
+        }
+        for (group, membership) in &mut *members {
+            let mut surroundings = found.remove(group).unwrap_or_default();
+            surroundings.awaits_bootstrap = awaits_bootstrap;
+            if membership.known.as_ref() != Some(&surroundings) {
+                let _ = membership
+                    .events
+                    .send(Event::Surroundings(surroundings.clone()));
+                membership.known = Some(surroundings);
+            }
+        }
+    }
+
+    fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, Joined>> {
+        // Every change is whole when the lock is released, also by a panic.
+        let members = self.0.members.lock();
+        members.unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for Groups {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Groups")
+            .field("joined", &self.joined())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,95 @@
+//! The entries that an operator has this node pass over, kept in its data directory: see [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use smalti_base::id::GroupId;
+use smalti_consensus::{Generation, Position};
+use tokio::sync::Mutex;
+
+use crate::runtime::{Disk, Runtime};
+use crate::store::text_file;
+
+/// The entries of one generation of a group. Another one has other entries at their places.
+type Of = (GroupId, Generation);
+
+/// The file. Each line has a group, the generation of it, and an entry.
+const NAME: &str = "skipped";
+
+/// See the module.
+pub(crate) struct SkippedEntries {
+    runtime: Arc<dyn Runtime>,
+    /// Locked while the file is written: what comes meanwhile is written after it.
+    kept: Mutex<Kept>,
+}
+
+struct Kept {
+    /// `None`: the node has no data directory, or has let go of it.
+    disk: Option<Arc<dyn Disk>>,
+    all: BTreeMap<Of, BTreeSet<Position>>,
+}
+
+impl SkippedEntries {
+    /// Those that the file names.
+    pub(crate) async fn read(runtime: Arc<dyn Runtime>, disk: Option<Arc<dyn Disk>>) -> Self {
+        let text = match &disk {
+            Some(disk) => text_file::read(&*runtime, disk.clone(), NAME).await,
+            None => String::new(),
+        };
+        let mut all: BTreeMap<Of, BTreeSet<Position>> = BTreeMap::new();
+        for line in text.lines() {
+            let parsed = || {
+                let mut words = line.split(' ');
+                let (group, generation) = (words.next()?, words.next()?);
+                let of = (group.parse().ok()?, Generation(generation.parse().ok()?));
+                Some((of, words.next()?.parse().ok()?))
+            };
+            match parsed() {
+                Some((of, entry)) => drop(all.entry(of).or_default().insert(entry)),
+                None => tracing::warn!(file = NAME, line, "a line names no entry of a group"),
+            }
+        }
+        Self {
+            runtime,
+            kept: Mutex::new(Kept { disk, all }),
+        }
+    }
+
+    /// Those of a generation.
+    pub(super) async fn of(&self, group: GroupId, generation: Generation) -> BTreeSet<Position> {
+        let kept = self.kept.lock().await;
+        let found = kept.all.get(&(group, generation));
+        found.cloned().unwrap_or_default()
+    }
+
+    /// Adds one, to be passed over from the next start of the group on. Gives whether it is written down.
+    pub(super) async fn add(
+        &self,
+        group: GroupId,
+        generation: Generation,
+        entry: Position,
+    ) -> bool {
+        let mut kept = self.kept.lock().await;
+        let Some(disk) = kept.disk.clone() else {
+            return false;
+        };
+        let mut changed = kept.all.clone();
+        let of = (group, generation);
+        changed.entry(of).or_default().insert(entry);
+        let lines = changed.iter().flat_map(|((group, generation), entries)| {
+            let line = move |entry| format!("{group} {} {entry}\n", generation.0);
+            entries.iter().map(line)
+        });
+        let text = lines.collect();
+        let is_written = text_file::write(&*self.runtime, disk, NAME, text).await;
+        if is_written {
+            kept.all = changed;
+        }
+        is_written
+    }
+
+    /// Lets go of the data directory.
+    pub(super) async fn close(&self) {
+        self.kept.lock().await.disk = None;
+    }
+}

@@ -1,0 +1,523 @@
+//! What can be seen of a group, and conditions on it.
+
+use std::fmt;
+use std::future::Future;
+use std::ops::RangeInclusive;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use smalti_base::id::PeerId;
+use smalti_consensus::bonds::{BondInfo, BondState};
+use smalti_consensus::{Generation, Index, Phase, Position, Role, Status, Term, Version};
+use tokio::sync::mpsc;
+
+use super::error::Stopped;
+use super::inbox::Event;
+use super::waiting::Waiting;
+use crate::task::watched::{Edge, Watched};
+
+/// Entries of a log that follow each other.
+pub type IndexRange = RangeInclusive<Index>;
+
+/// Where a node stands in a group at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// The generation of the group that the node belongs to; `None` while it looks for one.
+    pub generation: Option<Generation>,
+    /// What the node does.
+    pub role: Role,
+    /// The latest term that it has seen.
+    pub term: Term,
+    /// The leader that it follows, or itself.
+    pub leader: Option<PeerId>,
+    /// The voters, in ascending order, as far as its log goes.
+    pub voters: Arc<[PeerId]>,
+    /// Where its log ends.
+    pub last: Position,
+    /// The lowest index of which its log has the entry. What is below is part of its snapshot.
+    pub kept_from: Index,
+    /// How far it knows the log to be committed.
+    pub committed: Index,
+    /// How far its state machine has come.
+    pub applied: Index,
+    /// How many commands of clients have been applied in this generation of the group, by all
+    /// members alike.
+    pub commands: u64,
+    /// The node knows the leader, has all that was acknowledged before it heard that leader, and the
+    /// group has not met another side of a split brain: commands and queries are answered.
+    pub is_online: bool,
+    /// How often the node has come from one generation of the group to another since it joined: the
+    /// number of the latest of its [generation changes](super::Group::take_generation_changes).
+    pub generation_changes: u64,
+    /// The release of the rules by which the group applies its log. A new one is in force once all members run a version of Smalti that knows it.
+    pub release: u16,
+    /// The peers that are waited for, where the group [has lost its quorum](super::GroupEvent::Stalled).
+    pub stalled: Option<Arc<[PeerId]>>,
+    /// The leader has said that this node may be stopped now. See [`When::safe_to_stop`].
+    pub may_stop: bool,
+    /// Why the node belongs to no generation of the group yet.
+    pub waiting: Option<Waiting>,
+    /// Why the group does nothing any more on this node.
+    pub stopped: Option<Stopped>,
+}
+
+impl GroupStatus {
+    pub(super) fn new() -> Self {
+        Self {
+            generation: None,
+            role: Role::Forming,
+            term: Term::ZERO,
+            leader: None,
+            voters: Arc::new([]),
+            last: Position::ZERO,
+            kept_from: Index::ZERO.next(),
+            committed: Index::ZERO,
+            applied: Index::ZERO,
+            commands: 0,
+            is_online: false,
+            generation_changes: 0,
+            release: 0,
+            stalled: None,
+            may_stop: false,
+            waiting: None,
+            stopped: None,
+        }
+    }
+
+    /// What the machine shows now; `is_level` where the node has all that was acknowledged before it
+    /// heard its leader.
+    pub(super) fn updated(
+        &self,
+        status: &Status<'_>,
+        is_level: bool,
+        waiting: Option<Waiting>,
+    ) -> Self {
+        let leader = status.leader.map(|leader| leader.peer);
+        let voters = || status.configuration.voters.iter().map(|voter| voter.peer);
+        let voters = if voters().eq(self.voters.iter().copied()) {
+            self.voters.clone()
+        } else {
+            voters().collect()
+        };
+        let is_level = is_level && status.applied > Index::ZERO && !status.is_catching_up;
+        let is_open = status.phase == Phase::Open;
+        Self {
+            generation: status.generation,
+            role: status.role,
+            term: status.term,
+            leader,
+            voters,
+            last: status.last,
+            kept_from: status.kept_from,
+            committed: status.commit,
+            applied: status.applied,
+            commands: status.commands,
+            is_online: leader.is_some() && is_level && is_open,
+            generation_changes: self.generation_changes,
+            release: status.release,
+            stalled: (status.stalled)
+                .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
+            may_stop: status.may_stop,
+            waiting,
+            stopped: None,
+        }
+    }
+
+    /// What is left once the group has stopped.
+    pub(super) fn after_stop(&self, why: Stopped) -> Self {
+        Self {
+            role: Role::Stopped,
+            leader: None,
+            is_online: false,
+            stalled: None,
+            may_stop: false,
+            waiting: None,
+            stopped: Some(why),
+            ..self.clone()
+        }
+    }
+
+    /// The entries that its log has. Empty where there is none.
+    #[must_use]
+    pub const fn log(&self) -> IndexRange {
+        self.kept_from..=self.last.index
+    }
+
+    /// Whether the node leads.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.role == Role::Leader
+    }
+
+    /// How far the state of this node has come; `None` before it belongs to the group.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.generation.map(|generation| Version {
+            generation,
+            index: self.applied,
+        })
+    }
+}
+
+/// Makes conditions on a group.
+///
+/// A condition is a future. It completes when what it says becomes true, or is true when it is
+/// first polled. It can be polled again then: it completes once more when what it says has been
+/// false in between. It sees the newest state, not every state: what is true for less than it takes
+/// to wake up may be missed. Dropping it costs nothing.
+///
+/// It gives whether what it says is true: `false` where the group has stopped on this node before. Then
+/// [`GroupStatus::stopped`] says why, and each further condition that is not true ends at once: a loop that waits for
+/// conditions is to end there, too.
+#[derive(Clone)]
+pub struct When {
+    status: Arc<Watched<GroupStatus>>,
+    events: mpsc::UnboundedSender<Event>,
+}
+
+impl When {
+    pub(super) const fn new(
+        status: Arc<Watched<GroupStatus>>,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Self {
+        Self { status, events }
+    }
+
+    fn condition(&self, kind: Kind) -> Condition {
+        Condition {
+            edge: Edge::new(self.status.clone()),
+            kind,
+            negated: false,
+        }
+    }
+
+    /// The group has a leader, as far as this node knows.
+    pub fn leader_elected(&self) -> Condition {
+        self.condition(Kind::Led)
+    }
+
+    /// The group has another leader than it has now, or one at all where it has none now.
+    pub fn leader_changed(&self) -> Condition {
+        let now = self.status.get().leader;
+        self.condition(Kind::LedByAnotherThan(now))
+    }
+
+    /// This peer leads.
+    pub fn leader_is(&self, peer: PeerId) -> Condition {
+        self.condition(Kind::LedBy(peer))
+    }
+
+    /// This node leads.
+    pub fn is_leader(&self) -> Condition {
+        self.condition(Kind::Leads)
+    }
+
+    /// Another node leads.
+    pub fn is_follower(&self) -> Condition {
+        self.condition(Kind::Follows)
+    }
+
+    /// This node knows the leader and has all that was acknowledged before it heard that leader:
+    /// commands and queries are answered. A majority of the voters has confirmed it.
+    ///
+    /// It stays true while the node follows the same leader. Where that leader loses its majority
+    /// the node may miss what others acknowledge from then on, until it hears of the next leader;
+    /// a [`Strong`](super::Consistency::Strong) query does not.
+    pub fn online(&self) -> Condition {
+        self.condition(Kind::Online)
+    }
+
+    /// The contrary of [`online`](Self::online).
+    pub fn offline(&self) -> Condition {
+        self.online().unmet()
+    }
+
+    /// This node may be stopped now, and the others go on without it. For scripts that restart the nodes of a group one
+    /// after the other: wait for this on the next node, stop it, and start it again.
+    ///
+    /// The leader says so to one node at a time, once all others keep up. The node has 15 s to stop; if it does not, call this
+    /// again. Never true for the only node of a group in memory: what it has would be gone.
+    pub fn safe_to_stop(&self) -> Condition {
+        // Lost only where the group has stopped.
+        let _ = self.events.send(Event::AskToStop);
+        self.condition(Kind::SafeToStop)
+    }
+
+    /// The group has lost its quorum: [`GroupStatus::stalled`] says who is missing, and
+    /// [`recover`](super::Group::recover) what can be done.
+    pub fn quorum_lost(&self) -> Condition {
+        self.condition(Kind::QuorumLost)
+    }
+
+    /// The node has come to another generation of the group, once more than until now:
+    /// [`take_generation_changes`](super::Group::take_generation_changes) says how.
+    pub fn generation_changed(&self) -> Condition {
+        let now = self.status.get().generation_changes;
+        self.condition(Kind::GenerationChanged(now))
+    }
+
+    /// All up to `version` is applied on this node. Never true where the node belongs to another
+    /// generation of the group for good.
+    pub fn reaches(&self, version: impl Into<Version>) -> Condition {
+        self.condition(Kind::Reached(version.into()))
+    }
+
+    /// More is committed than now, and applied on this node. [`Committed::reaches`] says how much.
+    pub fn committed(&self) -> Committed {
+        let next = self.status.get().applied.next();
+        Committed(self.condition(Kind::Applied(next)))
+    }
+}
+
+impl fmt::Debug for When {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("When")
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Led,
+    LedBy(PeerId),
+    LedByAnotherThan(Option<PeerId>),
+    Leads,
+    Follows,
+    Online,
+    SafeToStop,
+    QuorumLost,
+    Applied(Index),
+    Reached(Version),
+    /// Oftener than so.
+    GenerationChanged(u64),
+}
+
+impl Kind {
+    fn is_met(self, status: &GroupStatus) -> bool {
+        match self {
+            Self::Led => status.leader.is_some(),
+            Self::LedBy(peer) => status.leader == Some(peer),
+            Self::LedByAnotherThan(former) => status.leader.is_some() && status.leader != former,
+            Self::Leads => status.is_leader(),
+            Self::Follows => status.leader.is_some() && !status.is_leader(),
+            Self::Online => status.is_online,
+            Self::SafeToStop => status.may_stop,
+            Self::QuorumLost => status.stalled.is_some(),
+            Self::Applied(index) => status.applied >= index,
+            Self::GenerationChanged(times) => status.generation_changes > times,
+            Self::Reached(version) => status.version().is_some_and(|now| {
+                now.generation == version.generation && now.index >= version.index
+            }),
+        }
+    }
+}
+
+/// Completes when something becomes true of a group, or the group stops. See [`When`].
+#[derive(Debug)]
+#[must_use = "a condition does nothing unless it is awaited"]
+pub struct Condition {
+    edge: Edge<GroupStatus>,
+    kind: Kind,
+    negated: bool,
+}
+
+impl Condition {
+    /// The contrary.
+    pub const fn unmet(mut self) -> Self {
+        self.negated = !self.negated;
+        self
+    }
+
+    /// Whether it is true now.
+    #[must_use]
+    pub fn is_condition_met(&self) -> bool {
+        self.kind.is_met(&self.edge.get()) != self.negated
+    }
+}
+
+impl Future for Condition {
+    type Output = bool;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+        let Self {
+            edge,
+            kind,
+            negated,
+        } = self.get_mut();
+        edge.poll(cx, |status| kind.is_met(status) != *negated)
+    }
+}
+
+/// Completes when the state of this node has come further, or the group stops. See [`When::committed`].
+#[derive(Debug)]
+#[must_use = "a condition does nothing unless it is awaited"]
+pub struct Committed(Condition);
+
+impl Committed {
+    /// All up to `index` is committed, and applied on this node.
+    pub fn reaches(self, index: impl Into<Index>) -> Condition {
+        Condition {
+            kind: Kind::Applied(index.into()),
+            ..self.0
+        }
+    }
+}
+
+impl Future for Committed {
+    type Output = bool;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+        Pin::new(&mut self.0).poll(cx)
+    }
+}
+
+/// The bonds of a group on this node at one moment, by peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bonds(pub(super) Vec<Bond>);
+
+/// Where this node stands with one peer in one group.
+pub type Bond = BondInfo;
+
+impl Bonds {
+    /// All, also those that are not up.
+    pub fn iter(&self) -> impl Iterator<Item = &Bond> {
+        self.0.iter()
+    }
+
+    /// The peers with whom a bond is up.
+    pub fn bonded(&self) -> impl Iterator<Item = PeerId> + '_ {
+        let up = self.iter().filter(|bond| is_up(bond));
+        up.map(|bond| bond.peer)
+    }
+
+    /// How many are up.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.bonded().count()
+    }
+
+    /// Whether none is up.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+const fn is_up(bond: &Bond) -> bool {
+    matches!(bond.state, BondState::Bonded { .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use smalti_base::id::Digest;
+
+    use super::*;
+
+    fn peer(n: u8) -> PeerId {
+        PeerId::from_bytes([n; 32])
+    }
+
+    fn generation(n: u8) -> Generation {
+        Generation(Digest::from_bytes([n; 32]))
+    }
+
+    fn version(n: u8) -> Version {
+        Version {
+            generation: generation(n),
+            index: Index(4),
+        }
+    }
+
+    fn status(role: Role, leader: Option<PeerId>, applied: u64) -> GroupStatus {
+        GroupStatus {
+            generation: Some(generation(1)),
+            role,
+            leader,
+            applied: Index(applied),
+            is_online: leader.is_some(),
+            ..GroupStatus::new()
+        }
+    }
+
+    fn is_ready(condition: &mut (impl Future<Output = bool> + Unpin)) -> bool {
+        let mut cx = Context::from_waker(Waker::noop());
+        Pin::new(condition).poll(&mut cx).is_ready()
+    }
+
+    #[test]
+    fn conditions_say_what_the_status_shows() {
+        let none = status(Role::Follower, None, 3);
+        let leads = status(Role::Leader, Some(peer(1)), 3);
+        let follows = status(Role::Follower, Some(peer(2)), 4);
+        let stopped = GroupStatus {
+            generation_changes: 1,
+            ..leads.after_stop(Stopped::Left)
+        };
+        type Make = fn(&When) -> Condition;
+        let reaches: [Make; 2] = [
+            |when| when.reaches(version(1)),
+            |when| when.reaches(version(2)),
+        ];
+        let table: [(&str, Make, [bool; 4]); 12] = [
+            ("reaches version", reaches[0], [false, false, true, false]),
+            ("another generation", reaches[1], [false; 4]),
+            ("elected", When::leader_elected, [false, true, true, false]),
+            (
+                "is 1",
+                |when| when.leader_is(peer(1)),
+                [false, true, false, false],
+            ),
+            ("leads", When::is_leader, [false, true, false, false]),
+            ("follows", When::is_follower, [false, false, true, false]),
+            ("online", When::online, [false, true, true, false]),
+            ("offline", When::offline, [true, false, false, true]),
+            (
+                "reaches",
+                |when| when.committed().reaches(Index(4)),
+                [false, false, true, false],
+            ),
+            (
+                "not elected",
+                |when| when.leader_elected().unmet(),
+                [true, false, false, true],
+            ),
+            ("changed", When::leader_changed, [false, true, true, false]),
+            (
+                "generation_changed",
+                When::generation_changed,
+                [false, false, false, true],
+            ),
+        ];
+        for (name, make, expected) in table {
+            let watched = Arc::new(Watched::new(none.clone()));
+            let condition = make(&When::new(watched.clone(), mpsc::unbounded_channel().0));
+            for (status, expected) in [&none, &leads, &follows, &stopped]
+                .into_iter()
+                .zip(expected)
+            {
+                watched.set(status.clone());
+                assert_eq!(condition.is_condition_met(), expected, "{name}: {status:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_condition_completes_each_time_it_becomes_true() {
+        let watched = Arc::new(Watched::new(status(Role::Leader, Some(peer(1)), 3)));
+        let when = When::new(watched.clone(), mpsc::unbounded_channel().0);
+        let (mut led, mut changed, mut more) = (
+            when.leader_elected(),
+            when.leader_changed(),
+            when.committed(),
+        );
+        assert!(is_ready(&mut led) && !is_ready(&mut led));
+        assert!(!is_ready(&mut changed) && !is_ready(&mut more));
+        watched.set(status(Role::Follower, None, 3));
+        assert!(!is_ready(&mut led) && !is_ready(&mut changed));
+        watched.set(status(Role::Follower, Some(peer(2)), 4));
+        assert!(is_ready(&mut led) && is_ready(&mut changed) && is_ready(&mut more));
+    }
+}

@@ -1,0 +1,792 @@
+//! Runs a group's machine on a node.
+
+mod members;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{Machine, mutant, wire};
+use smalti_consensus as consensus;
+use smalti_consensus::group::{Former, GroupMachine};
+use smalti_consensus::{
+    Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Role, Version, WriteId,
+};
+use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::agreement::Agreement;
+use super::calls::{Calls, Outcomes};
+use super::commands::{Members, Writer};
+use super::creation::Deciders;
+use super::erased::Erased;
+use super::error::{QueryError, Stopped};
+use super::event::GroupEvent;
+use super::generation_changes::{GenerationChange, GenerationChanges};
+use super::inbox::{Event, MessageBytes, Surroundings, is_let_in};
+use super::level::Level;
+use super::query::{Consistency, Query};
+use super::switchboard::{Outgoing, Switchboard};
+use super::view::GroupStatus;
+use super::waiting::Wait;
+use crate::meters::{GroupMeter, Leader};
+use crate::store::GroupStore;
+use crate::task::Tasks;
+use crate::task::timer::Timer;
+use crate::task::watched::Watched;
+use crate::tickets::Gate;
+use crate::watch;
+use crate::witness::witness;
+
+/// Events taken before the machine's outputs are: what they have in common, an append to each
+/// member and a write, is then made once.
+const EVENTS_PER_TURN_MAX: usize = 1_024;
+
+/// A group in which nothing else was said for so long lets its heartbeats wait for those of
+/// others.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+
+/// The memory in which messages are encoded, each time it is used up.
+const ENCODE_BUFFER_LEN: usize = 64 << 10;
+
+/// What a worker is made of.
+pub(super) struct Parts {
+    pub(super) group: GroupId,
+    pub(super) tasks: Tasks,
+    pub(super) machine: GroupMachine<Erased>,
+    pub(super) writer: Arc<Writer>,
+    pub(super) events: mpsc::UnboundedReceiver<Event>,
+    pub(super) queued: Arc<MessageBytes>,
+    pub(super) switchboard: Switchboard,
+    /// Says whose messages count, where the group asks for tickets.
+    pub(super) gate: Option<Gate>,
+    pub(super) deciders: Deciders,
+    pub(super) store: Option<GroupStore>,
+    pub(super) status: Arc<Watched<GroupStatus>>,
+    pub(super) meter: Arc<GroupMeter>,
+    pub(super) notices: broadcast::Sender<GroupEvent>,
+    pub(super) generation_changes: Arc<GenerationChanges>,
+    pub(super) budget: Arc<Semaphore>,
+    /// Whether this node may write.
+    pub(super) may_write: bool,
+    /// The generation of the group that is announced.
+    pub(super) announced: watch::Sender<Option<consensus::Generation>>,
+    pub(super) closing: CancellationToken,
+    pub(super) departure_window: Duration,
+    pub(super) command_timeout: Duration,
+    /// The node's incarnation in the group once it has left for good.
+    pub(super) after_leaving: Incarnation,
+}
+
+/// How a worker goes about ending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Closing {
+    /// It does not.
+    No,
+    /// The node goes away, or nobody has a handle any more.
+    Away { until: Instant },
+    /// The node leaves the group for good.
+    Left { until: Instant },
+}
+
+/// The remains of a group that has ended on this node.
+pub(super) struct Ended {
+    /// The store that it has written to, where the node has left for good.
+    pub(super) to_forget: Option<GroupStore>,
+    /// Answers the other members from then on, where the node never comes back as the member that it was: not before all is
+    /// forgotten that it has written.
+    pub(super) former: Option<Former>,
+}
+
+/// The worker of one group.
+pub(super) struct Worker {
+    parts: Parts,
+    calls: Calls,
+    /// Each with the time at which it was asked.
+    reads: BTreeMap<ReadId, (Instant, Query)>,
+    reads_asked: u64,
+    /// Those that are content with the state as it is, once the turn is over: until then the
+    /// machine may have gone over to another generation of the group, and its state be that of the
+    /// one before.
+    weak_reads: Vec<Query>,
+    outgoing: Vec<Outgoing>,
+    buffer: BytesMut,
+    bonded: BTreeSet<PeerId>,
+    /// Those of them that may only read.
+    readers: BTreeSet<PeerId>,
+    surroundings: Surroundings,
+    known: consensus::Surroundings,
+    wait: Wait,
+    closing: Closing,
+    /// When something was said last that was no heartbeat.
+    busy_at: Instant,
+    level: Level,
+    /// What the others can read of our commands.
+    members: Members,
+    /// Whether the others hold what we do.
+    agreement: Agreement,
+    shown: GroupStatus,
+    leader: Leader,
+    /// The last write that was handed to the store, and the last that is durable.
+    written: WriteId,
+    durable: WriteId,
+    /// What the machine has told, each with the write that it waits for. What says that this node
+    /// belongs to another generation of the group is told once a crash does not take it back, and
+    /// what came after that not before it. Few wait: one write is all that a generation waits for,
+    /// and what else is told meanwhile comes no faster than elections.
+    held: VecDeque<(WriteId, GroupEvent)>,
+    stopped: Option<Stopped>,
+    has_ended: bool,
+    /// A simulator is told what this member holds once this entry is applied.
+    witness_at: Index,
+}
+
+impl Worker {
+    pub(super) fn new(parts: Parts) -> Self {
+        Self {
+            calls: Calls::new(parts.command_timeout, parts.budget.clone()),
+            reads: BTreeMap::new(),
+            reads_asked: 0,
+            weak_reads: Vec::new(),
+            outgoing: Vec::new(),
+            buffer: BytesMut::new(),
+            bonded: BTreeSet::new(),
+            readers: BTreeSet::new(),
+            surroundings: Surroundings::default(),
+            known: consensus::Surroundings::default(),
+            wait: Wait::default(),
+            closing: Closing::No,
+            busy_at: Instant::ZERO,
+            level: Level::default(),
+            members: Members::new(parts.machine.status().me.peer),
+            agreement: Agreement::default(),
+            shown: GroupStatus::new(),
+            leader: Leader::default(),
+            written: WriteId::default(),
+            durable: WriteId::default(),
+            held: VecDeque::new(),
+            stopped: None,
+            has_ended: false,
+            witness_at: Index::ZERO,
+            parts,
+        }
+    }
+
+    /// Runs the group until it ends on this node.
+    pub(super) async fn run(mut self) -> Ended {
+        let mut batch = Vec::new();
+        let mut timer = Timer::new(self.parts.tasks.runtime().clone());
+        let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
+        loop {
+            self.end_turn();
+            if let Some(why) = self.why_ended() {
+                return self.end(why);
+            }
+            let deadline = self.deadline();
+            let parts = &mut self.parts;
+            let is_open = self.closing == Closing::No;
+            crate::select! {
+                () = only_if(is_open, closing.as_mut()) => self.go_away(),
+                _ = timer.until(deadline) => self.due(),
+                taken = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
+                    // The handles' and the bonds' senders are gone only after `closing` was
+                    // cancelled.
+                    if taken == 0 {
+                        return self.end(Stopped::Left);
+                    }
+                    let now = self.now();
+                    for event in batch.drain(..) {
+                        self.handle(now, event);
+                    }
+                },
+            }
+        }
+    }
+
+    const fn config(&self) -> &consensus::Config {
+        self.parts.machine.config()
+    }
+
+    fn now(&self) -> Instant {
+        self.parts.tasks.runtime().now()
+    }
+
+    fn deadline(&self) -> Option<(Instant, &'static str)> {
+        let calls = self.calls.poll_timeout().map(|at| (at, "command timeout"));
+        let closing = match self.closing {
+            Closing::No => None,
+            Closing::Away { until } | Closing::Left { until } => Some((until, "departure")),
+        };
+        let machine = self.parts.machine.poll_timeout();
+        let waiting = self.wait.warns_at().map(|at| (at, "long wait for a group"));
+        [machine, calls, closing, waiting]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    fn due(&mut self) {
+        let now = self.now();
+        self.wait.warn_if_due(now, self.parts.group);
+        self.parts.machine.handle_timeout(now);
+        self.depart_if_due(now);
+        for call in self.calls.due(now) {
+            self.parts.machine.handle(now, Input::GiveUp(call));
+            // It may have been sent: the group decides whether it was too late.
+            if mutant!(self.config(), TimedOutUndecided) {
+                self.calls.ended(call, Outcome::GivenUp);
+            }
+        }
+    }
+
+    /// Ends the membership where the others have not let it go in time. They hear that it never comes back.
+    fn depart_if_due(&mut self, now: Instant) {
+        let is_due = match self.closing {
+            Closing::No => false,
+            Closing::Away { until } => until <= now && self.parts.store.is_none(),
+            Closing::Left { until } => until <= now,
+        };
+        if is_due {
+            self.parts.machine.handle(now, Input::Depart);
+        }
+    }
+
+    // ---- What happens ----
+
+    fn handle(&mut self, now: Instant, event: Event) {
+        let input = match event {
+            Event::Message {
+                peer,
+                may_write,
+                payload,
+            } => {
+                self.parts.queued.taken(may_write, &payload);
+                // A bond that has ended may have left messages in the queue.
+                if !self.bonded.contains(&peer) {
+                    return;
+                }
+                match wire::decode::<Envelope>(&payload) {
+                    Ok(envelope) => {
+                        if is_let_in(self.parts.gate.as_ref(), &envelope) {
+                            self.hear(now, peer, envelope);
+                        }
+                        return;
+                    }
+                    Err(error) => {
+                        tracing::warn!(peer = %peer.short(), %error, "a member says what is no message");
+                        self.parts.switchboard.garbled(self.parts.group, peer);
+                        return;
+                    }
+                }
+            }
+            Event::Execute {
+                commands,
+                cost,
+                reply,
+                sent,
+            } => {
+                self.busy_at = now;
+                self.execute((now, sent), commands, cost, reply);
+                return;
+            }
+            Event::Query { query, consistency } => {
+                self.query(now, consistency, query);
+                return;
+            }
+            Event::Bonded { peer, may_write } => {
+                self.bonded.insert(peer);
+                if !may_write {
+                    self.readers.insert(peer);
+                }
+                self.notice(GroupEvent::Bonded(peer));
+                self.members.reconnects(peer, &self.parts.writer);
+                self.describe_commands(peer);
+                self.look_around(now);
+                if may_write {
+                    Input::Bonded(peer)
+                } else {
+                    Input::BondedReader(peer)
+                }
+            }
+            Event::Unbonded(peer) => {
+                self.bonded.remove(&peer);
+                self.readers.remove(&peer);
+                self.members.reconnects(peer, &self.parts.writer);
+                self.wait.disconnected(peer);
+                self.notice(GroupEvent::Unbonded(peer));
+                self.look_around(now);
+                Input::Unbonded(peer)
+            }
+            Event::Heard(peer, true) => Input::Heard(peer),
+            Event::Heard(peer, false) => Input::Silent(peer),
+            Event::Refused(peer, why) => {
+                self.notice(GroupEvent::Refused(peer, why));
+                return;
+            }
+            Event::Stored(Ok(write)) => {
+                self.durable = write;
+                Input::Persisted(write)
+            }
+            Event::Stored(Err(error)) => Input::PersistFailed(error),
+            Event::Surroundings(surroundings) => {
+                self.surroundings = surroundings;
+                self.look_around(now);
+                return;
+            }
+            Event::Decided(decision) => {
+                let verdict = decision.verdict.clone();
+                self.wait.decided(decision);
+                Input::Decided(verdict)
+            }
+            Event::TransferLeadership => Input::TransferLeadership,
+            Event::Remove(peer) => Input::Remove(peer),
+            Event::Recover => Input::Recover,
+            Event::AskToStop => Input::AskToStop,
+            Event::Leave => {
+                let until = now + self.parts.departure_window;
+                if !matches!(self.closing, Closing::Left { .. }) {
+                    self.closing = Closing::Left { until };
+                }
+                Input::Leave
+            }
+        };
+        self.parts.machine.handle(now, input);
+    }
+
+    fn hear(&mut self, now: Instant, peer: PeerId, envelope: Envelope) {
+        if !envelope.message.is_heartbeat() {
+            self.busy_at = now;
+        }
+        if self.hear_of_member(peer, &envelope) {
+            return;
+        }
+        self.parts
+            .machine
+            .handle(now, Input::Message(peer, envelope));
+    }
+
+    fn execute(
+        &mut self,
+        (now, sent): (Instant, Instant),
+        commands: Commands,
+        cost: usize,
+        reply: oneshot::Sender<Outcomes>,
+    ) {
+        let count = commands.count() as usize;
+        let first = self.calls.open((now, sent), count, cost, reply);
+        let input = Input::ExecuteMany(first, commands);
+        self.parts.machine.handle(now, input);
+    }
+
+    fn query(&mut self, now: Instant, consistency: Consistency, query: Query) {
+        match consistency {
+            Consistency::Weak if mutant!(self.config(), QueryWithinTurn) => {
+                self.read(query, self.version());
+            }
+            Consistency::Weak => self.weak_reads.push(query),
+            Consistency::Strong => {
+                self.busy_at = now;
+                let id = self.ask_for_read(now);
+                self.reads.insert(id, (now, query));
+            }
+        }
+    }
+
+    fn ask_for_read(&mut self, now: Instant) -> ReadId {
+        let id = ReadId(self.reads_asked);
+        self.reads_asked += 1;
+        self.parts.machine.handle(now, Input::Read(id));
+        id
+    }
+
+    fn version(&self) -> Option<Version> {
+        let status = self.parts.machine.status();
+        status.generation.map(|generation| Version {
+            generation,
+            index: status.applied,
+        })
+    }
+
+    /// Has the state answer a query. Where it cannot, the group stops at the end of the turn.
+    fn read(&self, query: Query, version: Option<Version>) {
+        query(Ok((self.parts.machine.state(), version)));
+    }
+
+    /// Tells the machine what is known of members beyond the bonds, where that has changed.
+    fn look_around(&mut self, now: Instant) {
+        let members = &self.surroundings.members;
+        let mut unbonded = members
+            .iter()
+            .filter(|(peer, generation)| generation.is_none() && !self.bonded.contains(peer));
+        // What a member that may only read belongs to may never have been, or have lost all its
+        // writers: a writer that comes waits a while for another that knows of it, and not for
+        // ever.
+        let created = || {
+            members
+                .iter()
+                .filter(|(_, generation)| generation.is_some())
+        };
+        let is_reader = |(peer, _): (&PeerId, _)| self.readers.contains(peer);
+        let known = consensus::Surroundings {
+            is_created: created().any(|member| !is_reader(member)),
+            incomplete: self.surroundings.awaits_bootstrap
+                || unbonded.next().is_some()
+                || created().any(is_reader),
+        };
+        if known != self.known {
+            self.known = known;
+            self.parts.machine.handle(now, Input::Surroundings(known));
+        }
+    }
+
+    /// The node goes away: what it keeps on disk brings it back, and without any it must not be
+    /// waited for.
+    fn go_away(&mut self) {
+        let now = self.now();
+        let until = now + self.parts.departure_window;
+        self.closing = Closing::Away { until };
+        let input = match self.parts.store {
+            Some(_) => Input::TransferLeadership,
+            None => Input::Leave,
+        };
+        self.parts.machine.handle(now, input);
+    }
+
+    // ---- What is wanted ----
+
+    /// Carries out what the machine wants, and shows where it stands.
+    fn end_turn(&mut self) {
+        let told_before = self.held.len();
+        self.carry_out_all();
+        let next = ReadId(self.reads_asked);
+        if self.level.asks(&self.parts.machine.status(), next) {
+            let now = self.now();
+            self.ask_for_read(now);
+            self.carry_out_all();
+        }
+        let state = self.parts.machine.state();
+        state.publish(self.version());
+        for query in std::mem::take(&mut self.weak_reads) {
+            self.read(query, self.version());
+        }
+        let state = self.parts.machine.state();
+        if let Some(why) = state.failed() {
+            self.stopped.get_or_insert_with(|| why.clone());
+            if !mutant!(self.config(), TornStateTold) {
+                self.outgoing.clear();
+                return;
+            }
+        }
+        // All that the machine has done in a turn is in the writes of that turn.
+        for (waits_for, event) in self.held.iter_mut().skip(told_before) {
+            if event.is_of_generation()
+                && !mutant!(self.parts.machine.config(), GenerationToldBeforeDurable)
+            {
+                *waits_for = self.written;
+            }
+        }
+        self.compare();
+        if let Some(witness) = witness() {
+            self.bear_witness(witness);
+        }
+        if !self.outgoing.is_empty() {
+            self.parts
+                .switchboard
+                .send(self.parts.group, &mut self.outgoing);
+            self.outgoing.clear();
+        }
+        let now = self.now();
+        let status = self.parts.machine.status();
+        // A leader that has just been elected, this node or another, may not know yet what was acknowledged before.
+        let is_level = self.level.is_reached(&status) || mutant!(self.config(), OnlineBeforeLevel);
+        let creation = self.config().creation;
+        let waiting = self
+            .wait
+            .update(now, self.parts.group, status.role, creation);
+        let status = self.shown.updated(&status, is_level, waiting);
+        if status != self.shown {
+            // What a reader belongs to counts for nobody, so it does not say so: a writer that is
+            // alone would create the group only once the entries of all readers are forgotten that
+            // are gone as well.
+            if self.parts.may_write {
+                self.parts.announced.send_if_modified(|announced| {
+                    std::mem::replace(announced, status.generation) != status.generation
+                });
+            }
+            if !mutant!(self.config(), VersionsIgnored) {
+                self.members.vote(&status.voters, &self.parts.writer);
+            }
+            let (leader, meter) = (&mut self.leader, &self.parts.meter);
+            leader.update(now, status.leader.is_some(), meter);
+            if status.is_leader() && !self.shown.is_leader() {
+                tracing::debug!(group = %self.parts.group.short(), term = status.term.0, "this node leads the group");
+            }
+            if status.stalled != self.shown.stalled {
+                // They may have left the group for good, which each of them can say, or be named in the
+                // catalog as members no longer for another reason.
+                let sought = self.parts.machine.status().sought.clone();
+                self.parts.switchboard.seek(self.parts.group, sought);
+            }
+            self.shown.clone_from(&status);
+            self.parts.status.set(status);
+        }
+        self.tell_what_is_durable();
+    }
+
+    fn carry_out_all(&mut self) {
+        while let Some(output) = self.parts.machine.poll_output() {
+            // What a torn state has led to must not get out: neither onto the disk nor to another
+            // member.
+            let state = self.parts.machine.state();
+            if state.failed().is_some() && !mutant!(self.config(), TornStateTold) {
+                break;
+            }
+            // A caller that is told of an outcome finds it in the state.
+            if !mutant!(self.config(), OutcomeBeforeEffect) {
+                state.publish(self.version());
+            }
+            self.carry_out(output);
+        }
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Send(peer, envelope) => self.send(peer, &envelope),
+            Output::Persist(id, write) => match &self.parts.store {
+                Some(store) => {
+                    self.written = id;
+                    store.write(id, write);
+                    // A crash takes back what the store has not made durable yet.
+                    if mutant!(self.config(), WriteTakenForDurable) {
+                        let now = self.now();
+                        self.parts.machine.handle(now, Input::Persisted(id));
+                    }
+                }
+                // A volatile member writes nothing, and a durable one is not started without a
+                // store.
+                None => debug_assert!(false, "a member without a store has written {write:?}"),
+            },
+            Output::Ended(call, outcome) => {
+                let outcome = self.as_told(outcome);
+                if let Some((sent, count)) = self.calls.ended(call, outcome) {
+                    let took = self.now().since(sent);
+                    self.parts.meter.commands.record(took, count);
+                }
+            }
+            Output::ReadReady(id, _) if self.level.answered(id) => {}
+            Output::ReadReady(id, version) => {
+                if let Some((asked, query)) = self.reads.remove(&id) {
+                    let took = self.now().since(asked);
+                    self.parts.meter.strong_reads.record(took, 1);
+                    self.read(query, Some(version));
+                }
+            }
+            Output::ReadFailed(id, error) => {
+                self.level.failed(id);
+                if let Some((_, query)) = self.reads.remove(&id) {
+                    let why = || self.stopped.clone().unwrap_or(Stopped::ShutDown);
+                    query(Err(QueryError::of(error, why)));
+                }
+            }
+            Output::State(statement) => self.parts.deciders.state(self.parts.group, statement),
+            Output::Event(event) => self.event(event),
+            // What else it has said already is not looked at.
+            Output::Overstepped(peer) => {
+                if self.bonded.remove(&peer) {
+                    tracing::warn!(
+                        group = %self.parts.group.short(),
+                        peer = %peer.short(),
+                        "a member that may only read says what only writers say, and is shut out"
+                    );
+                    self.parts.switchboard.overstepped(self.parts.group, peer);
+                }
+            }
+            Output::Stopped(reason) => {
+                self.stopped.get_or_insert(reason.into());
+            }
+        }
+    }
+
+    /// What a caller is told: just that, but for deliberate bugs.
+    fn as_told(&self, outcome: Outcome) -> Outcome {
+        match outcome {
+            // A caller that is told that it was rejected may send it again.
+            Outcome::Unknown if mutant!(self.config(), UnknownRejected) => {
+                Outcome::Rejected(Rejection::Stopped)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn send(&mut self, peer: PeerId, envelope: &Envelope) {
+        let now = self.now();
+        let is_heartbeat = envelope.message.is_heartbeat();
+        if !is_heartbeat {
+            self.busy_at = now;
+        }
+        if self.buffer.capacity() < ENCODE_BUFFER_LEN / 16 {
+            self.buffer.reserve(ENCODE_BUFFER_LEN);
+        }
+        if let Err(error) = wire::encode_into(envelope, &mut self.buffer) {
+            debug_assert!(false, "our own messages can be encoded: {error}");
+            self.buffer.clear();
+            return;
+        }
+        self.outgoing.push(Outgoing {
+            peer,
+            payload: self.buffer.split().freeze(),
+            can_wait: is_heartbeat && now.since(self.busy_at) > IDLE_AFTER,
+        });
+    }
+
+    fn event(&mut self, event: consensus::Event) {
+        if let consensus::Event::Differs(peer, difference) = &event {
+            self.wait.differs(*peer, *difference);
+        }
+        if let Some(event) = GroupEvent::of(self.parts.group, event) {
+            self.held.push_back((WriteId::default(), event));
+        }
+    }
+
+    fn tell_what_is_durable(&mut self) {
+        while let Some((waits_for, _)) = self.held.front()
+            && *waits_for <= self.durable
+            && let Some((_, event)) = self.held.pop_front()
+        {
+            self.tell(event);
+        }
+    }
+
+    fn tell(&mut self, event: GroupEvent) {
+        let change = match &event {
+            GroupEvent::Discarded(discarded) => {
+                Some(GenerationChange::Discarded(discarded.clone()))
+            }
+            GroupEvent::Recovered(recovered) => {
+                Some(GenerationChange::Recovered(recovered.clone()))
+            }
+            _ => None,
+        };
+        if let Some(change) = change {
+            let mut shown = self.shown.clone();
+            shown.generation_changes = self.parts.generation_changes.add(change);
+            self.shown.clone_from(&shown);
+            self.parts.status.set(shown);
+        }
+        self.notice(event);
+    }
+
+    fn notice(&self, notice: GroupEvent) {
+        // Fails only where nobody listens.
+        let _ = self.parts.notices.send(notice);
+    }
+
+    // ---- The end ----
+
+    fn why_ended(&self) -> Option<Stopped> {
+        if let Some(why) = &self.stopped {
+            return Some(why.clone());
+        }
+        let (until, is_away) = match self.closing {
+            Closing::No => return None,
+            Closing::Away { until } => (until, true),
+            Closing::Left { until } => (until, false),
+        };
+        let status = self.parts.machine.status();
+        // Nobody is there to be told, or to take over.
+        let is_alone = self.bonded.is_empty();
+        let has_handed_over = self.parts.store.is_some() && status.role != Role::Leader;
+        let is_done = is_alone || (is_away && has_handed_over) || self.now() >= until;
+        is_done.then_some(if is_away {
+            Stopped::ShutDown
+        } else {
+            Stopped::Left
+        })
+    }
+
+    fn end(&mut self, why: Stopped) -> Ended {
+        self.has_ended = true;
+        match &why {
+            Stopped::Left | Stopped::ShutDown => {
+                tracing::debug!(group = %self.parts.group.short(), %why, "a group has ended here");
+            }
+            _ => {
+                tracing::error!(group = %self.parts.group.short(), %why, "a group has stopped on this node");
+            }
+        }
+        if !matches!(why, Stopped::Storage(_)) {
+            // The store carries out what it was handed before it is closed.
+            for (_, event) in std::mem::take(&mut self.held) {
+                self.tell(event);
+            }
+        }
+        self.parts.switchboard.leave(self.parts.group);
+        // First, so that whoever is turned away from here on finds out why.
+        self.parts.status.set(self.shown.after_stop(why.clone()));
+        self.parts.status.end();
+        self.parts.budget.close();
+        self.parts.events.close();
+        while let Ok(event) = self.parts.events.try_recv() {
+            match event {
+                // Never came to the machine.
+                Event::Execute {
+                    commands, reply, ..
+                } => {
+                    let rejected = Outcome::Rejected(Rejection::Stopped);
+                    let count = commands.count() as usize;
+                    let _ = reply.send(Outcomes::all(count, &rejected));
+                }
+                Event::Query { query, .. } => query(Err(QueryError::Stopped(why.clone()))),
+                _ => {}
+            }
+        }
+        self.calls.end_all();
+        for (_, (_, query)) in std::mem::take(&mut self.reads) {
+            query(Err(QueryError::Stopped(why.clone())));
+        }
+        self.notice(GroupEvent::Stopped(why));
+        // The others may have gone on without it since, by the proof that it never comes back as
+        // what it was.
+        let has_left = matches!(self.closing, Closing::Left { .. });
+        let is_kept = !has_left || mutant!(self.config(), StoreKeptByWhoLeft);
+        let is_gone = has_left || self.parts.store.is_none();
+        let farewell = is_gone.then(|| self.parts.machine.farewell()).flatten();
+        self.parts.deciders.state(self.parts.group, farewell);
+        self.parts.deciders.leave(self.parts.group);
+        let former = || self.parts.machine.former(self.parts.after_leaving);
+        Ended {
+            former: is_gone.then(former).flatten(),
+            to_forget: self.parts.store.take().filter(|_| !is_kept),
+        }
+    }
+}
+
+impl Drop for Worker {
+    /// A worker may end before its time: its task is cancelled when the node shuts down and the
+    /// departure takes too long, or it has panicked. A caller that waits for it must not wait for ever,
+    /// and the members must not take it for one that is there: the node may join the group again.
+    fn drop(&mut self) {
+        if self.has_ended {
+            return;
+        }
+        // Their writes may not have been handed to the store.
+        self.held.clear();
+        self.end(if std::thread::panicking() {
+            Stopped::Panicked("in the code that runs it".to_owned())
+        } else {
+            Stopped::ShutDown
+        });
+    }
+}
+
+/// Completes with `future`, where that still matters.
+async fn only_if(matters: bool, future: impl Future<Output = ()>) {
+    if matters {
+        future.await;
+    } else {
+        std::future::pending::<()>().await;
+    }
+}

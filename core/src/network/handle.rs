@@ -1,0 +1,461 @@
+//! A node of a network, as applications see it.
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use smalti_base::id::{GroupId, NetworkId, PeerId, SecretKey};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{CloseCode, PeerAddr};
+use smalti_consensus::StorageError;
+use tokio_util::sync::CancellationToken;
+
+use super::builder::NetworkBuilder;
+use crate::admin::inspection::Inspection;
+use crate::admin::metrics::Metrics;
+use crate::admin::operations::OperationError;
+use crate::admin::{inspection, operations};
+use crate::connections::{Connections, LinkError, WayTo};
+use crate::discovery::Discovery;
+use crate::discovery::known_peers::KnownPeers;
+use crate::functions::Functions;
+use crate::groups::{Backup, Groups, Operation};
+use crate::network::{Backend, Provides, World};
+use crate::runtime::{BindError, Endpoint};
+use crate::store::Store;
+use crate::streams::Streams;
+use crate::task::Tasks;
+use crate::task::clock::Clock;
+use crate::watch;
+
+/// A node of a network: who it is, and what it can do with the others.
+///
+/// A clone is the same node. When the last clone is dropped the node departs gracefully in the background;
+/// [`shutdown`](Self::shutdown) does it at once and waits for it. Handles of subsystems do not keep the node
+/// alive.
+#[derive(Clone)]
+pub struct Network(Arc<Handle>);
+
+/// What dropping the last clone of a [`Network`] drops.
+struct Handle {
+    network: NetworkId,
+    local: Local,
+    discovery: Discovery,
+    streams: Streams,
+    groups: Groups,
+    functions: Functions,
+    connections: Connections,
+    metrics: Metrics,
+    tasks: Tasks,
+    depart: CancellationToken,
+    departed: watch::Receiver<bool>,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.depart.cancel();
+    }
+}
+
+/// A node cannot be started.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The socket cannot be opened.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// The configuration of discovery makes no sense.
+    #[error("the configuration of discovery: {0}")]
+    Discovery(#[from] smalti_discovery::ConfigError),
+    /// A bootstrap peer is given without its id, and nothing vouches for whoever answers there.
+    #[error(
+        "bootstrap peer {0} is given without its id, and the network has no secret by which it could be known: \
+         give the id too (ID@{0}), or give the network a secret"
+    )]
+    BootstrapWithoutId(smalti_discovery::BootstrapPeer),
+    /// The configuration of bonds makes no sense.
+    #[error("the configuration of bonds: {0}")]
+    Bonds(#[from] smalti_consensus::bonds::ConfigError),
+    /// The data directory cannot be used.
+    #[error("the data directory: {0}")]
+    Storage(#[from] StorageError),
+    /// The public directory cannot be used.
+    #[error("nodes cannot be looked for in the public directory: {0}")]
+    Directory(String),
+    /// Metrics cannot be served.
+    #[error("metrics cannot be served at {address}: {reason}")]
+    Metrics {
+        /// Where they were to be served.
+        address: SocketAddr,
+        /// Why not.
+        reason: String,
+    },
+}
+
+/// What a running node is made of.
+pub(crate) struct Parts {
+    pub(crate) network: NetworkId,
+    pub(crate) secret_key: SecretKey,
+    /// See [`Local::has_fresh_key`].
+    pub(crate) is_key_fresh: bool,
+    pub(crate) endpoint: Arc<dyn Endpoint>,
+    pub(crate) connections: Connections,
+    pub(crate) discovery: Discovery,
+    pub(crate) streams: Streams,
+    pub(crate) groups: Groups,
+    pub(crate) functions: Functions,
+    /// `None` where there is no data directory.
+    pub(crate) store: Option<Store>,
+    /// `None` where there is no data directory.
+    pub(crate) known_peers: Option<KnownPeers>,
+    pub(crate) tasks: Tasks,
+    pub(crate) departure_window: Duration,
+}
+
+impl Network {
+    /// Starts a node of the network `id` with all defaults: a new identity, on all interfaces, at a free port. It needs neither peers
+    /// nor a way to the outside, and waits for no peer. Nothing is to be said for `R`: see [`NetworkBuilder::build`].
+    ///
+    /// # Errors
+    /// [`Error::Bind`] where no socket can be opened.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime whose time and I/O drivers are enabled.
+    pub async fn new<R: Backend>(id: impl Into<NetworkId>) -> Result<Self, Error>
+    where
+        World: Provides<R>,
+    {
+        NetworkBuilder::new(id).build().await
+    }
+
+    /// Configures a node of the network `id`, which [`build`](NetworkBuilder::build) starts.
+    pub fn builder(id: impl Into<NetworkId>) -> NetworkBuilder {
+        NetworkBuilder::new(id)
+    }
+
+    /// Makes the handle of a node that runs, and starts what shuts it down.
+    pub(crate) fn assemble(parts: Parts) -> Self {
+        let depart = CancellationToken::new();
+        let (departed_sender, departed) = watch::channel(false);
+        let local = Local {
+            id: parts.secret_key.peer_id(),
+            secret_key: parts.secret_key,
+            is_key_fresh: parts.is_key_fresh,
+            endpoint: parts.endpoint,
+        };
+        let metrics = Metrics {
+            network: parts.network,
+            discovery: parts.discovery.clone(),
+            streams: parts.streams.clone(),
+            groups: parts.groups.clone(),
+            functions: parts.functions.clone(),
+            connections: parts.connections.clone(),
+            store: parts.store.clone(),
+            served_at: Arc::default(),
+        };
+        let supervisor = Supervisor {
+            tasks: parts.tasks.clone(),
+            discovery: parts.discovery.clone(),
+            streams: parts.streams.clone(),
+            groups: parts.groups.clone(),
+            functions: parts.functions.clone(),
+            connections: parts.connections.clone(),
+            store: parts.store,
+            known_peers: parts.known_peers,
+            departure_window: parts.departure_window,
+        };
+        let asked = depart.clone();
+        // Not among the node's tasks: it ends them and waits for them.
+        parts.tasks.runtime().spawn(
+            "network",
+            Box::pin(async move {
+                asked.cancelled().await;
+                supervisor.shut_down().await;
+                departed_sender.send_replace(true);
+            }),
+        );
+        Self(Arc::new(Handle {
+            network: parts.network,
+            local,
+            discovery: parts.discovery,
+            streams: parts.streams,
+            groups: parts.groups,
+            functions: parts.functions,
+            connections: parts.connections,
+            metrics,
+            tasks: parts.tasks,
+            depart,
+            departed,
+        }))
+    }
+
+    /// The network that the node is in.
+    #[must_use]
+    pub fn network_id(&self) -> NetworkId {
+        self.0.network
+    }
+
+    /// The node itself.
+    #[must_use]
+    pub fn local(&self) -> &Local {
+        &self.0.local
+    }
+
+    /// Finds peers.
+    #[must_use]
+    pub fn discovery(&self) -> &Discovery {
+        &self.0.discovery
+    }
+
+    /// Produces and consumes streams of messages.
+    #[must_use]
+    pub fn streams(&self) -> &Streams {
+        &self.0.streams
+    }
+
+    /// Joins groups, whose members agree on one history of commands.
+    #[must_use]
+    pub fn groups(&self) -> &Groups {
+        &self.0.groups
+    }
+
+    /// Serves functions, and calls those of other nodes.
+    #[must_use]
+    pub fn functions(&self) -> &Functions {
+        &self.0.functions
+    }
+
+    /// The node's clock. An application that keeps time by it does the same in each run of a simulation.
+    #[must_use]
+    pub fn clock(&self) -> Clock {
+        Clock::new(self.0.tasks.clone())
+    }
+
+    /// Random bytes, to begin a generator of random numbers with. Fresh at each call; in a simulation they follow from its seed, the
+    /// host and `purpose`, which tells them from those for other purposes.
+    #[must_use]
+    pub fn random_seed(&self, purpose: &str) -> [u8; 32] {
+        self.0.tasks.runtime().seed(purpose)
+    }
+
+    /// What the node counts and measures of itself.
+    #[must_use]
+    pub fn metrics(&self) -> &Metrics {
+        &self.0.metrics
+    }
+
+    /// The owner of all tasks that run until the node ends.
+    pub(crate) fn tasks(&self) -> &Tasks {
+        &self.0.tasks
+    }
+
+    /// Asks a peer what it says of itself: where it stands in its groups, what it has counted of its streams, and which consumers cannot read them; 10,000
+    /// lines at most. For operators and tools: nothing that it says is proved.
+    ///
+    /// Waits for as long as the peer is silent while its connection lives. Cancellation safe.
+    ///
+    /// # Errors
+    /// [`LinkError`] where the peer cannot be reached or does not answer.
+    pub async fn inspect(&self, peer: PeerId) -> Result<Inspection, LinkError> {
+        inspection::ask(&self.0.connections, peer).await
+    }
+
+    /// How this node reaches `peer`; `None` where the two have no connection at present.
+    #[must_use]
+    pub fn way_to(&self, peer: PeerId) -> Option<WayTo> {
+        self.0.connections.way_to(peer)
+    }
+
+    /// Has a peer do something with a group that it is in, as an operator: see [`NetworkBuilder::with_operators`]. Returns once the peer has begun with it, and
+    /// [`inspect`](Self::inspect) tells what has become of it.
+    ///
+    /// Where it is dropped before it ends, the peer may do it all the same.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn operate(
+        &self,
+        peer: PeerId,
+        group: GroupId,
+        operation: Operation,
+    ) -> Result<(), OperationError> {
+        operations::ask(&self.0.connections, peer, group, operation).await
+    }
+
+    /// Has a peer take a [backup](crate::groups::Groups::backup) of a group that it is in, as an operator that it knows by id: see
+    /// [`NetworkBuilder::with_operators`]. `progress` learns how many bytes have come. Cancellation safe.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn backup(
+        &self,
+        peer: PeerId,
+        group: GroupId,
+        mut progress: impl FnMut(usize) + Send,
+    ) -> Result<Backup, OperationError> {
+        operations::backup(&self.0.connections, peer, group, &mut progress).await
+    }
+
+    /// Has a peer [put a backup back](crate::groups::Groups::restore) into a group that it is in, as an operator that it knows by id. **What was written since the
+    /// backup was taken is lost.** `progress` learns how many bytes were sent. Where it is dropped before it ends, it may be done all the same.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn restore(
+        &self,
+        peer: PeerId,
+        group: GroupId,
+        backup: &Backup,
+        mut progress: impl FnMut(usize) + Send,
+    ) -> Result<(), OperationError> {
+        let wanted = (group, backup);
+        operations::restore(&self.0.connections, peer, wanted, &mut progress).await
+    }
+
+    /// How often peers have broken a protocol since the node's start; each time their connection was closed.
+    #[must_use]
+    pub fn violations(&self) -> u64 {
+        self.0.metrics.violations()
+    }
+
+    /// Departs from the network: tells the peers, closes all connections, and completes when the socket and
+    /// all tasks are released. All clones of the handle are of no use from then on. Repeated calls wait for
+    /// the same end. It never takes longer than the graceful departure window, the transport's farewell, and
+    /// what the disk needs to take what was written, where there is a data directory.
+    ///
+    /// Cancellation safe: the departure goes on.
+    pub async fn shutdown(&self) {
+        self.0.depart.cancel();
+        let mut departed = self.0.departed.clone();
+        // An error means that the runtime has dropped the supervisor: nothing is left to wait for.
+        let _ = departed.wait_for(|departed| *departed).await;
+    }
+}
+
+impl std::fmt::Debug for Network {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Network")
+            .field("network", &self.0.network)
+            .field("local", &self.0.local.id)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Ends a node.
+struct Supervisor {
+    tasks: Tasks,
+    discovery: Discovery,
+    streams: Streams,
+    groups: Groups,
+    functions: Functions,
+    connections: Connections,
+    store: Option<Store>,
+    known_peers: Option<KnownPeers>,
+    departure_window: Duration,
+}
+
+impl Supervisor {
+    async fn shut_down(self) {
+        // Streams first, so that who consumes has got all by the time it hears of the departure; bonds before
+        // discovery, so that members hear of it on their links. Each has its third of the window and what those
+        // before it have left, so that a peer that does not take what it is sent cannot stop the farewell.
+        let begun = self.tasks.runtime().now();
+        if let Some(known_peers) = &self.known_peers {
+            // Before the others leave too, as where a whole network is stopped.
+            known_peers.close();
+        }
+        let ended = async {
+            futures_util::future::join(self.streams.shut_down(), self.functions.shut_down()).await;
+        };
+        if !self.by(begun, 1, "end of streams and calls", ended).await {
+            tracing::debug!("not all consumers took what was sent in time, or calls go on");
+        }
+        let groups = self.groups.shut_down();
+        if !self.by(begun, 2, "end of groups", groups).await {
+            tracing::debug!("not all members took what was sent in time");
+        }
+        let leave = self.discovery.leave();
+        if !self.by(begun, 3, "departure", leave).await {
+            tracing::debug!("not all neighbours took note of the departure in time");
+        }
+        self.connections.close(CloseCode::GRACEFUL_SHUTDOWN).await;
+        self.tasks.cancel();
+        if let Some(known_peers) = &self.known_peers {
+            known_peers.closed().await;
+        }
+        // Last, so that whatever the others have still written is in it.
+        if let Some(store) = &self.store {
+            store.close().await;
+        }
+        self.tasks.ended().await;
+        self.streams.close_disk();
+        self.groups.close_disk().await;
+    }
+
+    /// Whether `step` is done within so many thirds of the window that has `begun` then.
+    async fn by(
+        &self,
+        begun: Instant,
+        thirds: u32,
+        name: &'static str,
+        step: impl Future<Output = ()>,
+    ) -> bool {
+        let end = begun + self.departure_window * thirds / 3;
+        let left = end.since(self.tasks.runtime().now());
+        self.tasks.timeout(left, name, step).await.is_some()
+    }
+}
+
+/// The node itself: its identity and where it is.
+pub struct Local {
+    id: PeerId,
+    secret_key: SecretKey,
+    is_key_fresh: bool,
+    endpoint: Arc<dyn Endpoint>,
+}
+
+impl Local {
+    /// The node's id: its public key.
+    #[must_use]
+    pub const fn id(&self) -> PeerId {
+        self.id
+    }
+
+    /// The node's id and where it can be reached; in text, what another node takes as its bootstrap peer.
+    #[must_use]
+    pub fn addr(&self) -> PeerAddr {
+        PeerAddr::new(self.id, self.addresses())
+    }
+
+    /// Where the node can be reached.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.endpoint.addresses()
+    }
+
+    /// Completes when the node can be reached. A node listens from the moment it is built, so this completes
+    /// at once; it does not wait for peers.
+    pub fn online(&self) -> std::future::Ready<()> {
+        std::future::ready(())
+    }
+
+    /// The node's secret key. Anybody who has it can be the node.
+    #[must_use]
+    pub const fn secret_key(&self) -> &SecretKey {
+        &self.secret_key
+    }
+
+    /// Whether the key was drawn when the node started, and is nowhere but in its memory.
+    #[must_use]
+    pub const fn has_fresh_key(&self) -> bool {
+        self.is_key_fresh
+    }
+}
+
+impl std::fmt::Debug for Local {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Local")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,18 @@
+//! The node: its builder, its handle and its identity.
+
+#[cfg(test)]
+pub(crate) mod alone;
+mod backend;
+mod builder;
+mod handle;
+
+pub use smalti_base::wire::CloseCode;
+
+pub use self::backend::{Backend, Provides, World};
+pub use self::builder::NetworkBuilder;
+pub use self::handle::{Error, Local, Network};
+pub use crate::admin::inspection::Inspection;
+pub use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol};
+pub use crate::connections::{LinkError, WayTo};
+pub use crate::relays::RelayMode;
+pub use crate::task::clock::Clock;

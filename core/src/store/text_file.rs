@@ -1,0 +1,68 @@
+//! Small files of text in a node's data directory, which operators can look at.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::runtime::{Disk, Runtime, run_blocking};
+
+/// A longer file is none of ours.
+const LEN_MAX: u64 = 128 * 1_024;
+
+/// The text of the file `name`; none where there is no such file, or none that can be read.
+pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>, name: &'static str) -> String {
+    let reading = run_blocking(runtime, "read file", move || read_text(&*disk, name));
+    match reading.await {
+        Some(Ok(text)) => text,
+        Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        Some(Err(error)) => {
+            tracing::warn!(file = name, %error, "a file of the data directory cannot be read");
+            String::new()
+        }
+        None => String::new(),
+    }
+}
+
+/// Puts `text` in the place of what the file `name` has had. Gives whether that went well, and warns where it did not: after a crash the file has one
+/// or the other.
+pub(crate) async fn write(
+    runtime: &dyn Runtime,
+    disk: Arc<dyn Disk>,
+    name: &'static str,
+    text: String,
+) -> bool {
+    let writing = run_blocking(runtime, "write file", move || {
+        write_text(&*disk, name, &text)
+    });
+    match writing.await {
+        Some(Ok(())) => true,
+        Some(Err(error)) => {
+            tracing::warn!(file = name, %error, "a file of the data directory cannot be written");
+            false
+        }
+        None => false,
+    }
+}
+
+fn read_text(disk: &dyn Disk, name: &str) -> io::Result<String> {
+    let file = disk.open(name)?;
+    let len = file.len()?;
+    if len > LEN_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    let mut text = vec![0; len as usize];
+    file.read_at(0, &mut text)?;
+    String::from_utf8(text).map_err(|_| io::ErrorKind::InvalidData.into())
+}
+
+fn write_text(disk: &dyn Disk, name: &str, text: &str) -> io::Result<()> {
+    let unfinished = format!("{name}.new");
+    match disk.remove(&unfinished) {
+        // An earlier attempt may have left it.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let file = disk.create(&unfinished)?;
+    file.write_at(0, text.as_bytes())?;
+    file.sync()?;
+    disk.rename(&unfinished, name)
+}

@@ -1,0 +1,429 @@
+//! Runs the machine of one consumer, and reads from its producers.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use smalti_base::id::PeerId;
+use smalti_base::schema::{Difference, Fit, Schema};
+use smalti_base::time::Instant;
+use smalti_base::wire::CloseCode;
+use smalti_discovery::Catalog;
+use smalti_messaging::streams::consumer::{AttemptId, Candidate, Input, Machine, Output, State};
+use smalti_messaging::streams::{Beginning, Place, Refusal, Subscribe, consumer as machine};
+use tokio::sync::{broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use super::condition::{Predicate, Subscribers};
+use super::inbox::Inbox;
+use super::preference::{self, Preference};
+use super::reader::{Reader, Subscription};
+use super::roster::{Counters, Line, Roster, SubscriptionState, entry};
+use crate::connections::Connections;
+use crate::discovery::{CatalogWatch, Discovery};
+use crate::meters::StreamMeter;
+use crate::runtime::Clock;
+use crate::task::Tasks;
+use crate::task::driver::{Host, drive};
+use crate::task::watched::Watched;
+use crate::tickets::{Decisions, Gate, changes};
+
+/// What waits for the worker. Readers wait while it is full.
+const EVENTS_MAX: usize = 256;
+
+/// All that can happen around the machine.
+pub(super) enum Event {
+    Catalog(Catalog),
+    /// The gate has decided on producers.
+    Decided(Decisions),
+    Waiting {
+        attempt: AttemptId,
+        max: u64,
+    },
+    Began {
+        attempt: AttemptId,
+        accepted: Place,
+    },
+    Live(AttemptId),
+    Entered {
+        attempt: AttemptId,
+        place: Place,
+    },
+    Refused {
+        attempt: AttemptId,
+        refusal: Refusal,
+    },
+    Unreadable {
+        attempt: AttemptId,
+        difference: Difference,
+    },
+    Differs {
+        attempt: AttemptId,
+        difference: Difference,
+    },
+    Ended {
+        attempt: AttemptId,
+        code: Option<CloseCode>,
+    },
+    Missing {
+        attempt: AttemptId,
+        messages: u64,
+    },
+    Close,
+}
+
+/// What the worker of a consumer is started with.
+pub(super) struct Start {
+    pub(super) subscribe: Subscribe,
+    pub(super) fit: fn(&Schema) -> Fit,
+    pub(super) machine: Machine,
+    pub(super) predicates: Vec<Predicate>,
+    pub(super) gate: Option<Gate>,
+    pub(super) preferences: Vec<Preference>,
+    pub(super) online_when: Subscribers,
+    pub(super) inbox: Arc<Inbox>,
+    pub(super) roster: Arc<Watched<Roster>>,
+    pub(super) notices: broadcast::Sender<machine::Event>,
+    pub(super) meter: Arc<StreamMeter>,
+    /// Cancelled when the consumer is to end.
+    pub(super) close: CancellationToken,
+}
+
+/// Starts the worker.
+pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discovery, start: Start) {
+    let (events, queue) = mpsc::channel(EVENTS_MAX);
+    let catalog = discovery.catalog_watch();
+    tasks.spawn(
+        "watch for a consumer",
+        watch(start.close, catalog, events.clone()),
+    );
+    if let Some(gate) = &start.gate {
+        let (mut decisions, events) = (gate.decisions(), events.clone());
+        tasks.spawn("watch tickets of producers", async move {
+            while decisions.changed().await.is_ok() {
+                let decided = decisions.borrow().clone();
+                if events.send(Event::Decided(decided)).await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+    let worker = Worker {
+        tasks: tasks.clone(),
+        connections: connections.clone(),
+        discovery: discovery.clone(),
+        subscribe: start.subscribe,
+        fit: start.fit,
+        predicates: start.predicates,
+        gate: start.gate,
+        decisions: Decisions::new(),
+        preferences: start.preferences,
+        online_when: start.online_when,
+        inbox: start.inbox,
+        published: start.roster,
+        notices: start.notices,
+        events,
+        catalog: Catalog::default(),
+        named: BTreeSet::new(),
+        attempts: BTreeMap::new(),
+        counters: BTreeMap::new(),
+        meter: start.meter,
+        since: BTreeMap::new(),
+        roster: Roster::default(),
+        roster_changed: true,
+        changed: BTreeSet::new(),
+        follow_ups: VecDeque::new(),
+        closed: false,
+    };
+    let (driver, machine) = (tasks.clone(), start.machine);
+    tasks.spawn("consumer", async move {
+        drive(&driver, machine, worker, queue).await;
+    });
+}
+
+/// Passes on what happens elsewhere.
+async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
+    let mut event = Event::Catalog(catalog.current());
+    loop {
+        let is_last = matches!(event, Event::Close);
+        if events.send(event).await.is_err() || is_last {
+            return;
+        }
+        event = crate::select! {
+            () = close.cancelled() => Event::Close,
+            changed = catalog.changed() => match changed {
+                Ok(catalog) => Event::Catalog(catalog),
+                Err(_) => Event::Close,
+            },
+        };
+    }
+}
+
+struct Worker {
+    tasks: Tasks,
+    connections: Connections,
+    discovery: Discovery,
+    subscribe: Subscribe,
+    fit: fn(&Schema) -> Fit,
+    predicates: Vec<Predicate>,
+    gate: Option<Gate>,
+    /// What the gate had decided when the machine was told last.
+    decisions: Decisions,
+    preferences: Vec<Preference>,
+    online_when: Subscribers,
+    inbox: Arc<Inbox>,
+    published: Arc<Watched<Roster>>,
+    notices: broadcast::Sender<machine::Event>,
+    events: mpsc::Sender<Event>,
+    catalog: Catalog,
+    /// The peers that produce the stream.
+    named: BTreeSet<PeerId>,
+    attempts: BTreeMap<AttemptId, Arc<Subscription>>,
+    /// Of the producers on the roster.
+    counters: BTreeMap<PeerId, Arc<Counters>>,
+    meter: Arc<StreamMeter>,
+    since: BTreeMap<PeerId, Instant>,
+    roster: Roster,
+    roster_changed: bool,
+    /// Producers with which the consumer stands otherwise than the roster says.
+    changed: BTreeSet<PeerId>,
+    follow_ups: VecDeque<Input>,
+    closed: bool,
+}
+
+impl Host for Worker {
+    type Machine = Machine;
+    type Event = Event;
+
+    fn input(&mut self, event: Event) -> Option<Input> {
+        match event {
+            Event::Catalog(catalog) => {
+                let before = std::mem::replace(&mut self.catalog, catalog);
+                let touched = self.catalog.touched_since(&before);
+                self.roster_changed |= self.roster.refresh(&self.catalog, &touched);
+                if let (Some(before), Some(now)) = (before.local(), self.catalog.local())
+                    && !now.says_the_same_as(before)
+                {
+                    self.follow_ups.push_back(Input::LocalChanged);
+                }
+                Some(self.catalog_changed(touched))
+            }
+            Event::Decided(decisions) => {
+                let touched = changes(&self.decisions, &decisions);
+                self.decisions = decisions;
+                Some(self.catalog_changed(touched))
+            }
+            Event::Waiting { attempt, max } => Some(Input::Waiting { attempt, max }),
+            Event::Began { attempt, accepted } => Some(Input::Subscribed { attempt, accepted }),
+            Event::Live(attempt) => Some(Input::Live(attempt)),
+            Event::Entered { attempt, place } => Some(Input::Entered { attempt, place }),
+            Event::Refused { attempt, refusal } => {
+                self.attempts.remove(&attempt);
+                Some(Input::Refused { attempt, refusal })
+            }
+            Event::Unreadable {
+                attempt,
+                difference,
+            } => Some(Input::Unreadable {
+                attempt,
+                difference,
+            }),
+            Event::Differs {
+                attempt,
+                difference,
+            } => Some(Input::Differs {
+                attempt,
+                difference,
+            }),
+            Event::Ended { attempt, code } => {
+                self.attempts.remove(&attempt)?;
+                Some(Input::Lost {
+                    attempt,
+                    span: self.inbox.end(attempt),
+                    code,
+                })
+            }
+            Event::Missing { attempt, messages } => Some(Input::Missing { attempt, messages }),
+            Event::Close => {
+                self.closed = true;
+                Some(Input::Close)
+            }
+        }
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Subscribe {
+                attempt,
+                peer,
+                beginning,
+            } => self.subscribe(attempt, peer, beginning),
+            Output::Leave(attempt) => {
+                if let Some(subscription) = self.attempts.get(&attempt) {
+                    subscription.leave.cancel();
+                }
+            }
+            Output::Review => {
+                let catalog = self.discovery.catalog();
+                let costs = self.named.iter().filter_map(|peer| {
+                    let entry = catalog.get(peer)?;
+                    let cost = preference::cost(&self.preferences, entry, catalog.rtt(peer));
+                    Some((*peer, cost))
+                });
+                self.follow_ups.push_back(Input::Reviewed(costs.collect()));
+            }
+            Output::Changed(peer) => {
+                self.changed.insert(peer);
+            }
+            Output::Unsubscribe(attempt) => {
+                if let Some(subscription) = self.attempts.remove(&attempt) {
+                    subscription.cancelled.cancel();
+                }
+                let span = self.inbox.end(attempt);
+                self.follow_ups.push_back(Input::Lost {
+                    attempt,
+                    span,
+                    code: None,
+                });
+            }
+            Output::Event(event) => {
+                match &event {
+                    machine::Event::Subscribed { peer } => {
+                        self.since
+                            .insert(*peer, Clock::now(&**self.tasks.runtime()));
+                    }
+                    machine::Event::Unsubscribed { peer, .. } => {
+                        self.since.remove(peer);
+                    }
+                    machine::Event::Lagged { peer, messages } => {
+                        self.counters(*peer).miss(*messages);
+                    }
+                    _ => {}
+                }
+                tracing::debug!(stream = %self.subscribe.stream.short(), ?event, "consumer");
+                // Fails only where nobody listens.
+                let _ = self.notices.send(event);
+            }
+        }
+    }
+
+    fn follow_up(&mut self) -> Option<Input> {
+        self.follow_ups.pop_front()
+    }
+
+    fn end_turn(&mut self, machine: &Machine) -> ControlFlow<()> {
+        if std::mem::take(&mut self.roster_changed) || !self.changed.is_empty() {
+            self.publish(machine);
+        }
+        if self.closed {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    }
+}
+
+impl Worker {
+    /// What is new of these peers, for the machine.
+    fn catalog_changed(&mut self, touched: BTreeSet<PeerId>) -> Input {
+        let (mut named, mut gone, mut far) = (Vec::new(), Vec::new(), Vec::new());
+        for peer in touched {
+            match self.candidate(&peer) {
+                Some(candidate) => {
+                    self.named.insert(peer);
+                    named.push(candidate);
+                }
+                None if !self.named.remove(&peer) => {}
+                None if self.catalog.is_far(&peer) => far.push(peer),
+                None => gone.push(peer),
+            }
+        }
+        Input::CatalogChanged { named, gone, far }
+    }
+
+    /// `peer` as a producer, if it is one. A node does not consume what it produces itself.
+    fn candidate(&self, peer: &PeerId) -> Option<Candidate> {
+        if *peer == self.discovery.local_id() {
+            return None;
+        }
+        let entry = self.catalog.get(peer)?;
+        entry.streams().get(&self.subscribe.stream)?;
+        Some(Candidate {
+            peer: *peer,
+            version: entry.version(),
+            accepted: self.predicates.iter().all(|predicate| predicate(entry))
+                && self.gate.as_ref().is_none_or(|gate| gate.admits(peer)),
+            cost: preference::cost(&self.preferences, entry, self.catalog.rtt(peer)),
+        })
+    }
+
+    fn counters(&mut self, peer: PeerId) -> &Arc<Counters> {
+        let new = || Arc::new(Counters::new(self.meter.clone()));
+        self.counters.entry(peer).or_insert_with(new)
+    }
+
+    fn subscribe(&mut self, attempt: AttemptId, peer: PeerId, beginning: Beginning) {
+        let subscription = Arc::new(Subscription::new(
+            attempt,
+            peer,
+            self.counters(peer).clone(),
+        ));
+        self.attempts.insert(attempt, subscription.clone());
+        let reader = Reader {
+            tasks: self.tasks.clone(),
+            connections: self.connections.clone(),
+            subscribe: self.subscribe.clone(),
+            beginning,
+            state: BytesMut::new(),
+            fit: self.fit,
+            subscription,
+            inbox: self.inbox.clone(),
+            events: self.events.clone(),
+        };
+        self.tasks.spawn("stream reader", reader.run());
+    }
+
+    /// Shows the application how it goes with each producer.
+    fn publish(&mut self, machine: &Machine) {
+        for peer in std::mem::take(&mut self.changed) {
+            let Some(state) = machine.state(&peer) else {
+                self.roster.remove(&(peer, 0));
+                self.counters.remove(&peer);
+                continue;
+            };
+            let (state, difference) = match state {
+                State::Standby => (SubscriptionState::Standby, None),
+                State::Connecting => (SubscriptionState::Connecting, None),
+                State::Waiting => (SubscriptionState::Waiting, None),
+                State::Subscribed => (SubscriptionState::Subscribed, None),
+                State::Leaving => (SubscriptionState::Leaving, None),
+                State::BackingOff { .. } => (SubscriptionState::BackingOff, None),
+                State::Unsuitable(difference) => (SubscriptionState::Unsuitable, Some(difference)),
+            };
+            let line = Line {
+                entry: entry(&self.catalog, &peer),
+                state,
+                difference: difference.map(Arc::new),
+                since: self.since.get(&peer).copied(),
+                counters: self.counters(peer).clone(),
+            };
+            self.roster.set((peer, 0), line);
+        }
+        let online = !self.closed && self.online_when.is_met(&self.roster);
+        self.roster.set_online(online);
+        self.published.set(self.roster.clone());
+    }
+}
+
+impl Drop for Worker {
+    /// Also where the node ends before the consumer does.
+    fn drop(&mut self) {
+        for subscription in self.attempts.values() {
+            subscription.cancelled.cancel();
+        }
+        self.inbox.close();
+        self.published.set(Roster::default());
+        self.published.end();
+    }
+}

@@ -1,0 +1,349 @@
+//! What late, slow and returning consumers get of a producer that keeps what it has sent.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use proptest::prelude::*;
+use smalti_base::time::Duration;
+use smalti_base::wire::FrameBuffer;
+use smalti_messaging::datum::Raw;
+use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::segment::{
+    FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
+};
+use smalti_messaging::streams::{Beginning, Marker, Place, ProducerInstance};
+
+use super::kept::Kept;
+use super::*;
+use crate::streams::archive::Written;
+use crate::streams::producer::selects;
+use crate::streams::replay::Replay;
+
+const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
+
+fn keeping(history: History, segment_len: usize, spare: u64) -> Fanout {
+    let fanout = Fanout::new(20, segment_len, false);
+    fanout.lock().all.kept = Some(Kept::new(history, spare));
+    fanout.set_online(true, None);
+    fanout
+}
+
+fn replay(criteria: Option<Criteria>) -> Replay {
+    let written = Written {
+        schema: Raw::schema(),
+        description: None,
+    };
+    Replay::new(Some(INSTANCE), 0, written, criteria, selects::<Raw>)
+}
+
+/// One consumer, as its node sees what it is sent.
+struct Consumer {
+    id: SubscriptionId,
+    criteria: Option<Criteria>,
+    replay: Replay,
+    progress: Progress,
+    received: Vec<u64>,
+    /// What it was told to be missing.
+    missing: Vec<Range<u64>>,
+    is_live: bool,
+}
+
+impl Consumer {
+    fn new(id: u64, criteria: Option<Criteria>) -> Self {
+        Self {
+            id: SubscriptionId(id),
+            replay: replay(criteria.clone()),
+            criteria,
+            progress: Progress::new(0),
+            received: Vec::new(),
+            missing: Vec::new(),
+            is_live: false,
+        }
+    }
+
+    fn begin(&mut self, fanout: &Fanout, beginning: &Beginning, now: WallTime) -> u64 {
+        let criteria = self.criteria.as_ref();
+        let first = fanout.subscribe_from(self.id, criteria, beginning, now);
+        let first = first.expect("a history is kept");
+        self.replay = replay(self.criteria.clone());
+        self.is_live = false;
+        first
+    }
+
+    fn miss(&mut self, from: u64, messages: u64) {
+        if messages > 0 {
+            self.missing.push(from..from + messages);
+        }
+    }
+
+    /// Takes one batch; `false` where there is none now.
+    fn take(&mut self, fanout: &Fanout, limit: usize) -> bool {
+        let cx = Context::from_waker(Waker::noop());
+        let mut frames = Vec::new();
+        match fanout.poll_take(&cx, self.id, limit, &mut frames) {
+            Poll::Ready(Taken::Segments(_)) => {}
+            Poll::Ready(Taken::Kept {
+                from,
+                messages,
+                live,
+            }) => {
+                self.replay.turn(from, live, messages, &mut frames);
+            }
+            Poll::Ready(Taken::Stored(_)) => panic!("nothing is on disk"),
+            Poll::Ready(Taken::End) | Poll::Pending => return false,
+        }
+        let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
+        frames.into_iter().for_each(|frame| buffer.push(frame));
+        while let Some(frame) = buffer.next_frame().unwrap() {
+            let due = self.progress.next();
+            if let Some((first, marker)) = parse_marker(&frame).unwrap() {
+                let Marker::Until { end, is_live } = marker else {
+                    panic!("there is one life");
+                };
+                let missing = self.progress.pass_over(first, end).unwrap();
+                self.miss(due, missing);
+                self.is_live |= is_live;
+                continue;
+            }
+            let segment = if self.criteria.is_some() {
+                Segment::parse_selected(frame)
+            } else {
+                Segment::parse(frame)
+            };
+            let mut segment = segment.unwrap();
+            let missing = self.progress.advance_over(&segment).unwrap();
+            self.miss(due, missing);
+            self.received
+                .extend(std::iter::from_fn(|| segment.take()).map(|(n, _)| n));
+        }
+        true
+    }
+
+    fn take_all(&mut self, fanout: &Fanout) {
+        while self.take(fanout, BATCH_LEN) {}
+    }
+}
+
+fn push(fanout: &Fanout, message: &'static str, at: WallTime) {
+    fanout
+        .push(&Raw(Bytes::from_static(message.as_bytes())), true, || at)
+        .unwrap();
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Push(usize),
+    /// The consumer of this number takes a batch of so many bytes.
+    Take(usize, usize),
+    /// The link of a consumer is lost, or it comes back.
+    Turn(usize),
+    /// It has held up the others.
+    GoBack(usize),
+    Wait(u64),
+}
+
+proptest! {
+    /// A consumer may begin, come back or fall behind at any time: its messages come in order, none twice, and what is missing is counted, and was beyond
+    /// what the producer keeps.
+    #[test]
+    fn nothing_comes_twice_or_is_missing_that_was_kept(
+        begins in prop::collection::vec((0..4u64, 0..40u64), 3),
+        steps in prop::collection::vec(
+            prop_oneof![
+                8 => (0..40usize).prop_map(Step::Push),
+                6 => (0..3usize, 0..900usize).prop_map(|(n, limit)| Step::Take(n, limit)),
+                2 => (0..3usize).prop_map(Step::Turn),
+                1 => (0..3usize).prop_map(Step::GoBack),
+                1 => (0..300u64).prop_map(Step::Wait),
+            ],
+            0..80,
+        ),
+    ) {
+        const KEPT: u64 = 60;
+        let fanout = keeping(History::last(KEPT), 200, 400);
+        let mut now = WallTime::from_micros(1);
+        let mut consumers: Vec<Consumer> = (0..3)
+            .map(|n| Consumer::new(n, (n == 1).then(|| Criteria::field("").starts_with("a"))))
+            .collect();
+        let mut here: BTreeMap<usize, bool> = BTreeMap::new();
+        let mut began = [None; 3];
+        let (mut sent, mut next_id) = (0u64, 3);
+        for step in steps {
+            match step {
+                Step::Push(count) => for _ in 0..count {
+                    push(&fanout, if sent % 7 == 0 { "a message" } else { "b" }, now);
+                    sent += 1;
+                },
+                Step::Take(n, limit) => {
+                    if here.get(&n) == Some(&true) {
+                        consumers[n].take(&fanout, limit);
+                    }
+                }
+                Step::Turn(n) => {
+                    let consumer = &mut consumers[n];
+                    let is_here = here.entry(n).or_default();
+                    if *is_here {
+                        fanout.unsubscribe(consumer.id);
+                    } else {
+                        consumer.id = SubscriptionId(next_id);
+                        next_id += 1;
+                        let (kind, last) = begins[n];
+                        let first = if began[n].is_some() {
+                            let place = Place { instance: INSTANCE, next: consumer.progress.next() };
+                            consumer.begin(&fanout, &Beginning::At(place), now)
+                        } else {
+                            match kind {
+                                0 => fanout.subscribe(consumer.id, consumer.criteria.clone()),
+                                1 => consumer.begin(&fanout, &Beginning::Last(last), now),
+                                _ => consumer.begin(&fanout, &Beginning::Oldest, now),
+                            }
+                        };
+                        if began[n].is_none() {
+                            let due = match kind {
+                                0 => sent,
+                                1 => sent.saturating_sub(last),
+                                _ => sent.saturating_sub(KEPT),
+                            };
+                            prop_assert_eq!(first, due);
+                            began[n] = Some(first);
+                        } else {
+                            let due = consumer.progress.next();
+                            consumer.miss(due, first - due);
+                        }
+                        consumer.progress = Progress::new(first);
+                    }
+                    *is_here = !*is_here;
+                }
+                Step::GoBack(n) => fanout.go_back(consumers[n].id),
+                Step::Wait(millis) => now = now + Duration::from_millis(millis),
+            }
+            for consumer in &mut consumers {
+                // Missing is only what is not kept any more.
+                for missing in consumer.missing.iter().filter(|missing| !missing.is_empty()) {
+                    prop_assert!(missing.end + KEPT <= sent, "{:?} of {}", missing, sent);
+                }
+            }
+        }
+        for (n, consumer) in consumers.iter_mut().enumerate() {
+            if here.get(&n) != Some(&true) {
+                continue;
+            }
+            consumer.take_all(&fanout);
+            let is_wanted = |message: &u64| consumer.criteria.is_none() || message.is_multiple_of(7);
+            let first = began[n].unwrap();
+            let due: Vec<u64> = (first..sent)
+                .filter(is_wanted)
+                .filter(|message| !consumer.missing.iter().any(|range| range.contains(message)))
+                .collect();
+            prop_assert_eq!(&consumer.received, &due);
+            if consumer.criteria.is_none() {
+                prop_assert_eq!(consumer.progress.next(), sent);
+            }
+        }
+        // Nobody is behind, so that nothing waits in the queue.
+        prop_assert_eq!(fanout.lock().all.messages(), 0);
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "each has one of its own")]
+fn a_late_consumer_gets_all(fanout: Fanout) {
+    (0..100).for_each(|_| push(&fanout, "a message", WallTime::default()));
+    let mut late = Consumer::new(0, None);
+    late.begin(&fanout, &Beginning::Oldest, WallTime::default());
+    while late.take(&fanout, 300) {}
+    assert_eq!(late.received, (0..100).collect::<Vec<u64>>());
+}
+
+#[test]
+fn a_late_consumer_gets_all_in_several_batches() {
+    a_late_consumer_gets_all(keeping(History::last(1_000), 200, 0));
+}
+
+#[cfg(smalti_mutants)]
+#[test]
+fn deliberate_bugs_are_noticed() {
+    use smalti_base::Mutant;
+    let noticed_by: [(Mutant, fn(Fanout)); 1] =
+        [(Mutant::PlaceBeforeCaughtUp, a_late_consumer_gets_all)];
+    smalti_base::assert_noticed(&noticed_by, |mutant| {
+        let fanout = keeping(History::last(1_000), 200, 0);
+        fanout.lock().all.kept.as_mut().unwrap().mutant = Some(mutant);
+        fanout
+    });
+}
+
+#[test]
+fn without_consumers_messages_are_kept_and_never_fill_the_queue() {
+    let fanout = keeping(History::last(1_000), SEGMENT_LEN, 0);
+    for _ in 0..2_000 {
+        let message = Raw(Bytes::from_static(b"x"));
+        fanout.push(&message, false, WallTime::default).unwrap();
+    }
+    let mut late = Consumer::new(0, None);
+    assert_eq!(
+        late.begin(&fanout, &Beginning::Oldest, WallTime::default()),
+        1_000
+    );
+    late.progress = Progress::new(1_000);
+    late.take_all(&fanout);
+    assert_eq!(late.received, (1_000..2_000).collect::<Vec<u64>>());
+    assert!(late.is_live);
+}
+
+#[test]
+fn messages_are_kept_for_a_time_and_told_apart_by_it() {
+    let history = History::last(1_000).within(Duration::from_secs(10));
+    let fanout = keeping(history, SEGMENT_LEN, 1 << 20);
+    let at = |seconds| WallTime::default() + Duration::from_secs(seconds);
+    for seconds in 0..20 {
+        push(&fanout, "x", at(seconds));
+    }
+    let mut late = Consumer::new(0, None);
+    assert_eq!(late.begin(&fanout, &Beginning::Oldest, at(20)), 10);
+    assert_eq!(late.begin(&fanout, &Beginning::Last(3), at(20)), 17);
+    assert_eq!(late.begin(&fanout, &Beginning::Oldest, at(100)), 20);
+}
+
+#[test]
+fn short_segments_are_joined_and_few_are_left() {
+    let fanout = keeping(History::last(10_000), SEGMENT_LEN, 0);
+    let mut live = Consumer::new(0, None);
+    fanout.subscribe(live.id, None);
+    for _ in 0..1_000 {
+        push(&fanout, "x", WallTime::default());
+        live.take_all(&fanout);
+    }
+    let kept = fanout.kept().unwrap();
+    assert_eq!(kept.messages, 1_000);
+    assert!(kept.bytes < 15_000, "{kept:?}");
+}
+
+#[test]
+fn long_messages_are_kept_without_a_copy_and_can_be_cut_off() {
+    let fanout = keeping(History::last(10), SEGMENT_LEN, 0);
+    let long = Bytes::from(vec![7; APART_LEN_MIN]);
+    push(&fanout, "short", WallTime::default());
+    fanout
+        .push(&Raw(long.clone()), false, WallTime::default)
+        .unwrap();
+    let mut late = Consumer::new(0, None);
+    assert_eq!(
+        late.begin(&fanout, &Beginning::Last(1), WallTime::default()),
+        1
+    );
+    late.progress = Progress::new(1);
+    late.take_all(&fanout);
+    assert_eq!(late.received, [1]);
+    assert_eq!(
+        late.begin(&fanout, &Beginning::Oldest, WallTime::default()),
+        0
+    );
+    let cx = Context::from_waker(Waker::noop());
+    let mut frames = Vec::new();
+    assert!(
+        fanout
+            .poll_take(&cx, late.id, BATCH_LEN, &mut frames)
+            .is_ready()
+    );
+    assert_eq!(frames[1].as_ptr(), long.as_ptr());
+}

@@ -1,0 +1,661 @@
+//! Runs the machine of one producer, and writes to its consumers.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smalti_base::id::{PeerId, UniqueId};
+use smalti_base::schema::Difference;
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::{CloseCode, decode};
+use smalti_discovery::Catalog;
+use smalti_messaging::streams::producer::{Input, Machine, Output, SubscriptionId};
+use smalti_messaging::streams::{
+    Beginning, Criteria, Place, Refusal, Reply, Subscribe, Verdict as Judged, producer as machine,
+};
+use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::answer::Answer;
+use super::condition::{Predicate, Subscribers};
+use super::handle::Streams;
+use super::producer::Core;
+use super::roster::{Counters, Key, Line, Roster, SubscriptionState, entry};
+use super::writer::{End, Grant, Verdict, serve, wait};
+use crate::connections::Lease;
+use crate::connections::framed::FrameReader;
+use crate::discovery::{CatalogWatch, Discovery};
+use crate::meters::StreamMeter;
+use crate::runtime::Clock;
+use crate::task::Tasks;
+use crate::task::driver::{Host, drive};
+use crate::tickets::Gate;
+
+/// What waits for the worker. Beyond it, who asks for a subscription waits.
+const EVENTS_MAX: usize = 256;
+/// The most consumers that are kept in mind though they cannot read the messages.
+const UNSUITABLE_MAX: usize = 1_024;
+/// How long a consumer of another type is given to say whether it can read the messages.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a peer is given to take a refusal, or the end of a stream.
+pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// All that can happen around the machine.
+pub(super) enum Event {
+    /// Somebody asks for a subscription; what it says of the type, where that is another one.
+    Request(Box<Request>, Option<Box<Judged>>),
+    /// A consumer that cannot read the messages is gone.
+    Gone(Key),
+    Ended(SubscriptionId),
+    Leave(SubscriptionId),
+    Catalog(Catalog),
+    /// The gate has decided otherwise on some peers.
+    Decided,
+    QueueFull,
+    Retire,
+}
+
+/// A consumer that asks for a subscription.
+pub(super) struct Request {
+    pub(super) peer: PeerId,
+    pub(super) subscribe: Subscribe,
+    /// Where it is to begin; `None` where the consumer knows only of what is new.
+    pub(super) beginning: Option<Beginning>,
+    pub(super) lease: Arc<Lease>,
+    pub(super) answer: Answer,
+    /// Where the consumer says that it leaves.
+    pub(super) frames: FrameReader,
+    /// Counts it among those that are not answered yet.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Request {
+    /// Describes the messages to a consumer of another type; `None` where it does not say whether it can read them.
+    pub(super) async fn describe(&mut self, schema: Bytes, tasks: &Tasks) -> Option<Judged> {
+        let judged = async {
+            self.answer.reply(&Reply::Described(schema)).await.ok()?;
+            let verdict = self.frames.next().await.ok()??;
+            decode(&verdict).ok()
+        };
+        let judged = tasks.timeout(VERDICT_TIMEOUT, "whether a type can be read", judged);
+        let judged = judged.await.flatten();
+        if judged.is_none() {
+            self.answer.send.reset(CloseCode::TIMED_OUT);
+        }
+        judged
+    }
+
+    /// Lets a consumer be that cannot read the messages, until it leaves or the producer ends.
+    async fn keep(mut self, retire: CancellationToken) {
+        drop(self.permit.take());
+        crate::select! {
+            () = retire.cancelled() => self.answer.send.reset(CloseCode::STREAM_ENDED),
+            _ = self.frames.next() => self.answer.send.reset(CloseCode::STREAM_SCHEMA_DIFFERS),
+        }
+    }
+
+    /// Tells the consumer why it cannot subscribe.
+    pub(super) async fn refuse(mut self, refusal: Refusal, tasks: &Tasks) {
+        let told = async {
+            self.answer.reply(&Reply::Refused(refusal)).await?;
+            self.answer.send.finish();
+            poll_fn(|cx| self.answer.send.poll_stopped(cx)).await
+        };
+        // Where it cannot be told, it finds out by itself.
+        let _ = tasks.timeout(FAREWELL_TIMEOUT, "refusal", told).await;
+        drop((self.permit, self.lease));
+    }
+}
+
+/// What the worker of a producer is started with.
+pub(super) struct Start {
+    pub(super) core: Arc<Core>,
+    pub(super) notices: broadcast::Sender<machine::Event>,
+    pub(super) machine: Machine,
+    pub(super) predicates: Vec<Predicate>,
+    pub(super) gate: Option<Gate>,
+    pub(super) online_when: Subscribers,
+    /// Tells this producer from a later one of the same stream.
+    pub(super) generation: u64,
+    pub(super) streams: Streams,
+    pub(super) meter: Arc<StreamMeter>,
+}
+
+/// Starts the worker; gives the way to hand in requests.
+pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc::Sender<Event> {
+    let (events, queue) = mpsc::channel(EVENTS_MAX);
+    let Start {
+        core,
+        notices,
+        machine,
+        predicates,
+        gate,
+        online_when,
+        generation,
+        streams,
+        meter,
+    } = start;
+    tasks.spawn(
+        "watch for a producer",
+        watch(core.clone(), discovery.catalog_watch(), events.clone()),
+    );
+    if let Some(gate) = &gate {
+        let (mut decisions, events) = (gate.decisions(), events.clone());
+        tasks.spawn("watch tickets of consumers", async move {
+            while decisions.changed().await.is_ok() {
+                if events.send(Event::Decided).await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+    let online = online_when.is_met(&Roster::default());
+    core.fanout.set_online(online, None);
+    let worker = Worker {
+        tasks: tasks.clone(),
+        core,
+        notices,
+        streams,
+        meter,
+        generation,
+        predicates,
+        gate,
+        online_when,
+        catalog: discovery.catalog(),
+        events: events.clone(),
+        requests: BTreeMap::new(),
+        waiting: BTreeMap::new(),
+        live: BTreeMap::new(),
+        finishing: Vec::new(),
+        leaving: Vec::new(),
+        next_id: 0,
+        roster: Roster::default(),
+        roster_changed: true,
+        unsuitable: 0,
+        follow_ups: VecDeque::new(),
+        draining: false,
+        ended: false,
+    };
+    let driver = tasks.clone();
+    tasks.spawn("producer", async move {
+        drive(&driver, machine, worker, queue).await;
+    });
+    events
+}
+
+/// Passes on what happens elsewhere.
+async fn watch(core: Arc<Core>, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
+    loop {
+        let event = crate::select! {
+            () = core.retire.cancelled() => Event::Retire,
+            () = core.fanout.full.notified() => Event::QueueFull,
+            changed = catalog.changed() => match changed {
+                Ok(catalog) => Event::Catalog(catalog),
+                Err(_) => Event::Retire,
+            },
+        };
+        let is_last = matches!(event, Event::Retire);
+        if events.send(event).await.is_err() || is_last {
+            return;
+        }
+    }
+}
+
+/// A subscription that is being written to.
+struct Live {
+    peer: PeerId,
+    end: Arc<End>,
+}
+
+/// What there is of the past for a consumer.
+#[derive(Clone, Copy)]
+enum Past {
+    Unwanted,
+    Missing,
+    /// Messages of former lives are missing before it, and cannot be counted from the place alone.
+    From(Place, u64),
+}
+
+/// A consumer that waits for a place.
+struct Waiting {
+    peer: PeerId,
+    subscribe: Subscribe,
+    beginning: Option<Beginning>,
+    verdict: oneshot::Sender<Verdict>,
+}
+
+struct Worker {
+    tasks: Tasks,
+    core: Arc<Core>,
+    notices: broadcast::Sender<machine::Event>,
+    streams: Streams,
+    meter: Arc<StreamMeter>,
+    generation: u64,
+    predicates: Vec<Predicate>,
+    gate: Option<Gate>,
+    online_when: Subscribers,
+    catalog: Catalog,
+    events: mpsc::Sender<Event>,
+    /// Requests that the machine has not answered yet.
+    requests: BTreeMap<SubscriptionId, Request>,
+    /// Those who wait for a place.
+    waiting: BTreeMap<SubscriptionId, Waiting>,
+    live: BTreeMap<SubscriptionId, Live>,
+    /// Subscriptions that are to end, once they have got what is queued, since this turn.
+    finishing: Vec<SubscriptionId>,
+    /// Subscriptions that have ended in this turn, and still have their place in the queue.
+    leaving: Vec<SubscriptionId>,
+    next_id: u64,
+    roster: Roster,
+    roster_changed: bool,
+    /// How many consumers are there that cannot read the messages.
+    unsuitable: usize,
+    follow_ups: VecDeque<Input>,
+    draining: bool,
+    ended: bool,
+}
+
+impl Host for Worker {
+    type Machine = Machine;
+    type Event = Event;
+
+    fn input(&mut self, event: Event) -> Option<Input> {
+        match event {
+            Event::Gone(key) => {
+                self.roster.remove(&key);
+                self.roster_changed = true;
+                self.unsuitable -= 1;
+                None
+            }
+            Event::Request(request, judged) => {
+                let request = *request;
+                let id = SubscriptionId(self.next_id);
+                self.next_id += 1;
+                let peer = request.peer;
+                let stream = self.core.stream.short();
+                match judged.map(|it| *it) {
+                    None | Some(Judged::Readable(None)) => {}
+                    Some(Judged::Readable(Some(difference))) => {
+                        let difference = difference.shortened();
+                        tracing::warn!(%stream, peer = %peer.short(), "a consumer cannot read some of the messages: {difference}");
+                        self.follow_ups.push_back(Input::Differs {
+                            peer,
+                            difference,
+                            is_readable: true,
+                        });
+                    }
+                    Some(Judged::Unreadable(difference)) => {
+                        let difference = difference.shortened();
+                        tracing::warn!(%stream, peer = %peer.short(), "a consumer cannot read the messages: {difference}");
+                        self.keep(id, request, difference.clone());
+                        return Some(Input::Differs {
+                            peer,
+                            difference,
+                            is_readable: false,
+                        });
+                    }
+                }
+                let input = Input::Subscribe {
+                    id,
+                    peer: request.peer,
+                    request: request.subscribe.clone(),
+                    accepted: self.accepts(&request.peer),
+                    knows_markers: request.beginning.is_some(),
+                };
+                self.requests.insert(id, request);
+                Some(input)
+            }
+            Event::Ended(id) => {
+                self.waiting.remove(&id);
+                self.live.remove(&id);
+                self.leaving.push(id);
+                Some(Input::Ended(id))
+            }
+            Event::Leave(id) => Some(Input::Leave(id)),
+            Event::Catalog(catalog) => {
+                let before = std::mem::replace(&mut self.catalog, catalog);
+                let touched = self.catalog.touched_since(&before);
+                self.roster_changed |= self.roster.refresh(&self.catalog, &touched);
+                if self.predicates.is_empty() {
+                    return None;
+                }
+                Some(self.verdicts(|peer| touched.contains(peer)))
+            }
+            Event::Decided => Some(self.verdicts(|_| true)),
+            Event::QueueFull => Some(Input::QueueFull),
+            Event::Retire => Some(Input::Retire),
+        }
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Accept { id, instance } => self.accept(id, instance),
+            Output::Wait { id, max } => self.let_wait(id, max),
+            Output::Finish(id) => {
+                // A consumer that leaves is sent nothing more, so it counts no more.
+                if let Some(live) = self.live.get(&id) {
+                    self.roster.remove(&key(live.peer, id));
+                    self.roster_changed = true;
+                    self.finishing.push(id);
+                }
+            }
+            Output::GoBack(id) => {
+                tracing::debug!(stream = %self.core.stream.short(), "a consumer lags: it is sent what was kept");
+                self.core.fanout.go_back(id);
+            }
+            Output::Refuse { id, refusal } => {
+                if let Some(waiting) = self.waiting.remove(&id) {
+                    // Fails where it has just left.
+                    let _ = waiting.verdict.send(Verdict::Refused(refusal));
+                } else if let Some(request) = self.requests.remove(&id) {
+                    let tasks = self.tasks.clone();
+                    self.tasks.spawn("refuse", async move {
+                        request.refuse(refusal, &tasks).await;
+                    });
+                }
+            }
+            Output::Disconnect { id, code } => {
+                if let Some(waiting) = self.waiting.remove(&id) {
+                    let _ = waiting.verdict.send(Verdict::Ended(code));
+                }
+                if let Some(live) = self.live.remove(&id) {
+                    live.end.with(code);
+                }
+                self.leaving.push(id);
+            }
+            Output::Examine => {
+                let (full, waiting) = self.core.fanout.examine();
+                let moved = self.moved_by_node();
+                let waiting = waiting.into_iter().filter_map(|id| {
+                    let Live { peer, end } = self.live.get(&id)?;
+                    let moved = *moved.get(peer)?;
+                    // A consumer that is sent no more than it may be is not to blame.
+                    (!end.is_held()).then(|| (id, moved, end.drain_time()))
+                });
+                let waiting = waiting.collect();
+                self.follow_ups.push_back(Input::Examined { full, waiting });
+            }
+            Output::Drain => {
+                self.draining = true;
+                self.roster_changed = true;
+                self.streams.retired(self.core.stream, self.generation);
+                self.core.fanout.close();
+            }
+            Output::Ended => self.ended = true,
+            Output::Event(event) => {
+                if let machine::Event::Unsubscribed { id, peer, .. } = &event {
+                    self.roster.remove(&key(*peer, *id));
+                    self.roster_changed = true;
+                }
+                tracing::debug!(stream = %self.core.stream.short(), ?event, "producer");
+                // Fails only where nobody listens.
+                let _ = self.notices.send(event);
+            }
+        }
+    }
+
+    fn follow_up(&mut self) -> Option<Input> {
+        self.follow_ups.pop_front()
+    }
+
+    fn end_turn(&mut self, _: &Machine) -> ControlFlow<()> {
+        if std::mem::take(&mut self.roster_changed) {
+            let online = !self.draining && self.online_when.is_met(&self.roster);
+            self.roster.set_online(online);
+            self.core
+                .fanout
+                .set_online(online, self.roster.unsuitable());
+            self.core.roster.set(self.roster.clone());
+        }
+        // Only now: the queue is never without the last subscription and still online, which would let a `Sink`
+        // send to nobody.
+        for id in self.finishing.drain(..) {
+            self.core.fanout.finish(id);
+        }
+        for id in self.leaving.drain(..) {
+            self.core.fanout.unsubscribe(id);
+        }
+        if self.ended {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    }
+}
+
+impl Worker {
+    /// The bytes that the transport has taken for the consumers of each node, but for those that are sent the past.
+    ///
+    /// That is their progress, not the queue's segments: a batch is taken at once and may take long to be written. The consumers of one node
+    /// share a connection, and QUIC gives its room to whichever writer asks first. So a consumer may get nothing for seconds while the others get
+    /// all. The others run out of messages where it really holds up the queue.
+    fn moved_by_node(&self) -> BTreeMap<PeerId, u64> {
+        let mut moved = BTreeMap::new();
+        for id in self.core.fanout.queued() {
+            if let Some(Live { peer, end }) = self.live.get(&id) {
+                *moved.entry(*peer).or_default() += end.moved();
+            }
+        }
+        moved
+    }
+
+    /// Whether those consumers are accepted of whom `is_asked` says so.
+    fn verdicts(&self, is_asked: impl Fn(&PeerId) -> bool) -> Input {
+        let waiting = self.waiting.values().map(|waiting| waiting.peer);
+        let peers = self.live.values().map(|live| live.peer).chain(waiting);
+        let peers = peers.filter(|peer| is_asked(peer));
+        Input::Verdicts(peers.map(|peer| (peer, self.accepts(&peer))).collect())
+    }
+
+    fn accepts(&self, peer: &PeerId) -> bool {
+        if self.gate.as_ref().is_some_and(|gate| !gate.admits(peer)) {
+            return false;
+        }
+        if self.predicates.is_empty() {
+            return true;
+        }
+        let entry = self.catalog.get(peer);
+        entry.is_some_and(|entry| self.predicates.iter().all(|predicate| predicate(entry)))
+    }
+
+    fn accept(&mut self, id: SubscriptionId, instance: UniqueId) {
+        let waiting = self.waiting.remove(&id);
+        let (peer, subscribe, beginning, verdict) = match (waiting, self.requests.get(&id)) {
+            (Some(waiting), _) => {
+                let verdict = Some(waiting.verdict);
+                (waiting.peer, waiting.subscribe, waiting.beginning, verdict)
+            }
+            (None, Some(request)) => {
+                let subscribe = request.subscribe.clone();
+                (request.peer, subscribe, request.beginning, None)
+            }
+            (None, None) => return,
+        };
+        let end = Arc::new(End::default());
+        let counters = Arc::new(Counters::new(self.meter.clone()));
+        let criteria = subscribe.criteria;
+        let past = self.begin_in_the_past(id, criteria.as_ref(), beginning, instance);
+        let mut missing = 0;
+        let accepted = match past {
+            Past::From(place, not_kept) => {
+                missing = not_kept;
+                place
+            }
+            Past::Unwanted | Past::Missing => {
+                let next = self.core.fanout.subscribe(id, criteria.clone());
+                Place { instance, next }
+            }
+        };
+        let line = Line {
+            entry: entry(&self.catalog, &peer),
+            state: SubscriptionState::Subscribed,
+            difference: None,
+            since: Some(Clock::now(&*self.core.runtime)),
+            counters: counters.clone(),
+        };
+        self.roster.set(key(peer, id), line);
+        self.roster_changed = true;
+        self.live.insert(
+            id,
+            Live {
+                peer,
+                end: end.clone(),
+            },
+        );
+        let grant = Grant {
+            tasks: self.tasks.clone(),
+            core: self.core.clone(),
+            id,
+            accepted,
+            instance,
+            missing,
+            criteria,
+            has_no_past: matches!(past, Past::Missing),
+            folding: (self.core.folding.clone())
+                .filter(|_| matches!(beginning, Some(Beginning::State(_)))),
+            counters,
+            end,
+            events: self.events.clone(),
+        };
+        if let Some(verdict) = verdict {
+            // Fails where it has just left, and says so.
+            let _ = verdict.send(Verdict::Accepted(grant));
+        } else if let Some(request) = self.requests.remove(&id) {
+            self.tasks.spawn("stream writer", serve(request, grant));
+        }
+    }
+
+    /// Adds a subscription that is to begin in the past, if there is any.
+    fn begin_in_the_past(
+        &self,
+        id: SubscriptionId,
+        criteria: Option<&Criteria>,
+        beginning: Option<Beginning>,
+        instance: UniqueId,
+    ) -> Past {
+        let core = &self.core;
+        let beginning = match beginning {
+            None | Some(Beginning::Now) => return Past::Unwanted,
+            Some(beginning) => beginning,
+        };
+        if let (Beginning::State(_), Some(_)) = (beginning, &core.folding) {
+            // Its place follows from the state that it is sent.
+            let now = WallTime::default();
+            let next = core.fanout.subscribe_from(id, None, &beginning, now);
+            return next.map_or(Past::Missing, |next| {
+                Past::From(Place { instance, next }, 0)
+            });
+        }
+        if let Some(archive) = &core.archive {
+            // A consumer that asks for the past has waited for it.
+            let Some(index) = archive.index() else {
+                return Past::Missing;
+            };
+            let now = Clock::wall(&*core.runtime);
+            let offset = core.fanout.subscribe_stored(id, criteria, |end| {
+                index.beginning(&beginning, archive.limits(), end, now)
+            });
+            let life = offset.and_then(|offset| Some((offset, index.life(offset)?)));
+            let Some((offset, life)) = life else {
+                core.fanout.unsubscribe(id);
+                return Past::Missing;
+            };
+            let place = Place {
+                instance: life.instance,
+                next: offset - life.first,
+            };
+            let missing = match beginning {
+                Beginning::At(asked) if asked.instance != place.instance => {
+                    let due = index.offset(&asked).unwrap_or(offset);
+                    // The consumer counts those of the life that it is told of.
+                    offset.saturating_sub(due).saturating_sub(place.next)
+                }
+                _ => 0,
+            };
+            return Past::From(place, missing);
+        }
+        let beginning = match beginning {
+            // It stands in a former life, of which nothing is left: all of this one is new to it.
+            Beginning::At(place) if place.instance != instance => Beginning::Oldest,
+            beginning => beginning,
+        };
+        let now = Clock::wall(&*core.runtime);
+        let first = core.fanout.subscribe_from(id, criteria, &beginning, now);
+        first.map_or(Past::Missing, |next| {
+            Past::From(Place { instance, next }, 0)
+        })
+    }
+
+    /// Keeps in mind a consumer that cannot read the messages, as long as it is there.
+    fn keep(&mut self, id: SubscriptionId, request: Request, difference: Difference) {
+        if self.unsuitable >= UNSUITABLE_MAX {
+            let tasks = self.tasks.clone();
+            self.tasks.spawn("refuse", async move {
+                let refusal = Refusal::Unreadable(difference.turned());
+                request.refuse(refusal, &tasks).await;
+            });
+            return;
+        }
+        self.unsuitable += 1;
+        let key = key(request.peer, id);
+        let line = Line {
+            entry: entry(&self.catalog, &request.peer),
+            state: SubscriptionState::Unsuitable,
+            difference: Some(Arc::new(difference)),
+            since: None,
+            counters: Arc::default(),
+        };
+        self.roster.set(key, line);
+        self.roster_changed = true;
+        let (retire, events) = (self.core.retire.clone(), self.events.clone());
+        self.tasks.spawn("unsuitable consumer", async move {
+            request.keep(retire).await;
+            let _ = events.send(Event::Gone(key)).await;
+        });
+    }
+
+    fn let_wait(&mut self, id: SubscriptionId, max: u64) {
+        let Some(request) = self.requests.remove(&id) else {
+            return;
+        };
+        let (verdict, decided) = oneshot::channel();
+        self.waiting.insert(
+            id,
+            Waiting {
+                peer: request.peer,
+                subscribe: request.subscribe.clone(),
+                beginning: request.beginning,
+                verdict,
+            },
+        );
+        let (tasks, events) = (self.tasks.clone(), self.events.clone());
+        self.tasks.spawn("waiting consumer", async move {
+            wait(request, max, decided, &tasks).await;
+            // The machine knows already where it has decided itself.
+            let _ = events.send(Event::Ended(id)).await;
+        });
+    }
+}
+
+impl Drop for Worker {
+    /// Also where the node ends before the producer does.
+    fn drop(&mut self) {
+        self.streams.retired(self.core.stream, self.generation);
+        self.core.fanout.close();
+        for (id, live) in &self.live {
+            live.end.with(CloseCode::CANCELLED);
+            self.core.fanout.unsubscribe(*id);
+        }
+        for id in &self.leaving {
+            self.core.fanout.unsubscribe(*id);
+        }
+        self.core.roster.set(Roster::default());
+        self.core.roster.end();
+    }
+}
+
+const fn key(peer: PeerId, id: SubscriptionId) -> Key {
+    (peer, id.0)
+}

@@ -1,0 +1,88 @@
+//! The way of messages that no consumer takes to the application's sink.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use futures_sink::Sink;
+use futures_util::SinkExt;
+use smalti_base::time::Duration;
+use smalti_messaging::datum::Datum;
+
+use super::producer::Core;
+use crate::task::Tasks;
+
+/// How long the sink may take with each message once the producer ends, and with its own end.
+const SINK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Where messages go that nobody takes.
+pub(super) type UndeliveredSink<D> = Pin<Box<dyn Sink<D, Error = SinkFailed> + Send>>;
+
+/// The sink takes nothing any more.
+#[derive(Debug)]
+pub(super) struct SinkFailed;
+
+pub(super) fn sink<D: 'static>(sink: impl Sink<D> + Send + 'static) -> UndeliveredSink<D> {
+    Box::pin(sink.sink_map_err(|_| SinkFailed))
+}
+
+/// Passes on what nobody takes, until the producer has ended or the sink fails.
+pub(super) async fn pass_on<D: Datum>(core: Arc<Core>, tasks: Tasks, mut sink: UndeliveredSink<D>) {
+    while let Some(encoded) = next(&core, &mut sink).await {
+        match D::decode(encoded) {
+            Ok(message) => {
+                if feed(&core, &tasks, &mut sink, message).await.is_err() {
+                    tracing::warn!(
+                        stream = %core.stream.short(),
+                        "the sink of undelivered messages takes no more: they are dropped from now on"
+                    );
+                    break;
+                }
+            }
+            Err(error) => tracing::warn!(
+                stream = %core.stream.short(),
+                %error,
+                "an undelivered message cannot be decoded again: it is dropped"
+            ),
+        }
+    }
+    core.fanout.forget_undelivered();
+    let closed = poll_fn(|cx| sink.as_mut().poll_close(cx));
+    // What it has not taken in by then is lost; that it has failed was said.
+    let _ = tasks
+        .timeout(SINK_TIMEOUT, "end of undelivered messages", closed)
+        .await;
+}
+
+/// The next message; while there is none, the sink is flushed.
+async fn next<D>(core: &Core, sink: &mut UndeliveredSink<D>) -> Option<Bytes> {
+    poll_fn(|cx| {
+        let next = core.fanout.poll_undelivered(cx);
+        if next.is_pending() {
+            // Its failure shows again when it is given the next message.
+            let _: Poll<Result<(), SinkFailed>> = sink.as_mut().poll_flush(cx);
+        }
+        next
+    })
+    .await
+}
+
+/// Gives a message to the sink. Once the producer ends, nobody waits for a sink for ever.
+async fn feed<D>(
+    core: &Core,
+    tasks: &Tasks,
+    sink: &mut UndeliveredSink<D>,
+    message: D,
+) -> Result<(), SinkFailed> {
+    crate::select! {
+        ready = poll_fn(|cx| sink.as_mut().poll_ready(cx)) => ready,
+        () = core.retire.cancelled() => {
+            let ready = poll_fn(|cx| sink.as_mut().poll_ready(cx));
+            let ready = tasks.timeout(SINK_TIMEOUT, "undelivered message", ready).await;
+            ready.unwrap_or(Err(SinkFailed))
+        },
+    }?;
+    sink.as_mut().start_send(message)
+}

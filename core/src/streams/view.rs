@@ -1,0 +1,230 @@
+//! The states that producers keep, as another node follows them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use smalti_base::id::{PeerId, StreamId};
+use smalti_discovery::PeerEntry;
+use smalti_messaging::datum::{Datum, decode_by};
+use smalti_messaging::streams::consumer::Event;
+use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
+
+use super::condition::When;
+use super::consumer::{Consumer, ConsumerBuilder};
+use super::error::ConsumerError;
+use super::folding::Fold;
+use super::inbox::Delivery;
+use super::reader::Subscription;
+use super::roster::Roster;
+use crate::runtime::{Runtime, run_blocking};
+use crate::task::events::Events;
+use crate::task::watched::Watched;
+use crate::tickets::TicketValidator;
+use crate::watch;
+
+/// The state `S` of each producer of a stream, kept up to date.
+///
+/// Each producer that [keeps](super::ProducerBuilder::with_fold) such a state sends it once, and then its messages, which are folded here. A clone is the same view. When the last is dropped it
+/// unsubscribes.
+#[derive(Clone)]
+pub struct View<S> {
+    states: Arc<States<S>>,
+    changes: watch::Receiver<u64>,
+    roster: Arc<Watched<Roster>>,
+    events: broadcast::WeakSender<Event>,
+    _closing: Arc<Closing>,
+}
+
+struct States<S>(Mutex<BTreeMap<PeerId, Arc<S>>>);
+
+impl<S> States<S> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Arc<S>>> {
+        // Where the application's code has panicked, the view has ended, and what was there stays.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Ends the consumer below.
+struct Closing(CancellationToken);
+
+impl Drop for Closing {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+impl<S> View<S> {
+    /// The state of `producer`, as it is now: what changes later does not change it. `None` where it was not received yet. Of a producer that is gone it is
+    /// the last one.
+    #[must_use]
+    pub fn get(&self, producer: &PeerId) -> Option<Arc<S>> {
+        self.states.lock().get(producer).cloned()
+    }
+
+    /// The last state of each producer, also of those that are gone.
+    #[must_use]
+    pub fn all(&self) -> BTreeMap<PeerId, Arc<S>> {
+        self.states.lock().clone()
+    }
+
+    /// Completes when a state has changed since the last call, or since the view was made; `false` where none will change any more, since the node has shut down. Cancellation safe.
+    pub async fn changed(&mut self) -> bool {
+        self.changes.changed().await.is_ok()
+    }
+
+    /// Forgets the state of a producer that is gone. That of one which is there stays.
+    pub fn forget(&self, producer: &PeerId) {
+        if !self.producers().contains(producer) {
+            self.states.lock().remove(producer);
+        }
+    }
+
+    /// Conditions on who produces.
+    pub fn when(&self) -> When {
+        When::new(self.roster.clone())
+    }
+
+    /// The producers whose states are kept up to date now.
+    #[must_use]
+    pub fn producers(&self) -> Vec<PeerId> {
+        self.roster.get().peers().collect()
+    }
+
+    /// What happens from now on: whose state it follows, and who refuses, such as a producer that keeps no state of this type.
+    #[must_use]
+    pub fn events(&self) -> Events<Event> {
+        Events::new(&self.events)
+    }
+}
+
+impl<S> fmt::Debug for View<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let states = self.states.lock();
+        f.debug_struct("View")
+            .field("producers", &states.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// How a [`View`] is made. What is not set keeps its default.
+#[must_use]
+pub struct ViewBuilder<D, S> {
+    consumer: ConsumerBuilder<D>,
+    state: PhantomData<fn() -> S>,
+}
+
+impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
+    pub(super) fn new(consumer: ConsumerBuilder<D>) -> Self {
+        Self {
+            consumer: consumer.viewing(<S as Datum>::schema()),
+            state: PhantomData,
+        }
+    }
+
+    /// Names the stream. Default: the name that follows from the messages' type.
+    pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
+        self.consumer = self.consumer.with_stream_id(stream);
+        self
+    }
+
+    /// Follows only producers whose node `predicate` accepts. See [`ConsumerBuilder::require`].
+    pub fn require(
+        mut self,
+        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.consumer = self.consumer.require(predicate);
+        self
+    }
+
+    /// Follows only producers whose node has a [ticket](crate::tickets) that `validator` takes. See [`ConsumerBuilder::require_ticket`].
+    pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
+        self.consumer = self.consumer.require_ticket(validator);
+        self
+    }
+
+    /// Makes the view. It looks for producers at once, and as long as it lives.
+    ///
+    /// # Errors
+    /// [`ConsumerError`].
+    pub fn build(self) -> Result<View<S>, ConsumerError> {
+        let (consumer, tasks) = self.consumer.build_with_tasks()?;
+        let (changed, changes) = watch::channel(0);
+        let states = Arc::new(States(Mutex::new(BTreeMap::new())));
+        let view = View {
+            states: states.clone(),
+            changes,
+            roster: consumer.roster.clone(),
+            events: consumer.events.clone(),
+            _closing: Arc::new(Closing(consumer.close.clone())),
+        };
+        let runtime = tasks.runtime().clone();
+        let following = follow::<D, S>(runtime, consumer, states, changed);
+        tasks.spawn("follow states", following);
+        Ok(view)
+    }
+}
+
+impl<D, S> fmt::Debug for ViewBuilder<D, S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ViewBuilder").field(&self.consumer).finish()
+    }
+}
+
+/// Folds what arrives until the consumer ends.
+async fn follow<D: Datum, S: Fold<D>>(
+    runtime: Arc<dyn Runtime>,
+    consumer: Consumer<D>,
+    states: Arc<States<S>>,
+    changed: watch::Sender<u64>,
+) {
+    let mut begun: BTreeMap<PeerId, Arc<Subscription>> = BTreeMap::new();
+    while let Some(delivery) = poll_fn(|cx| consumer.inbox.poll_take(cx)).await {
+        let from = &delivery.from;
+        if let Some(state) = from.take_state() {
+            // It may be long.
+            let decoding =
+                run_blocking(&*runtime, "decode a state", || <S as Datum>::decode(state));
+            match decoding.await {
+                Some(Ok(state)) => {
+                    begun.insert(from.peer, from.clone());
+                    states.lock().insert(from.peer, Arc::new(state));
+                }
+                Some(Err(error)) => {
+                    tracing::error!(peer = %from.peer.short(), %error, "a state cannot be read");
+                }
+                // The application's code has panicked, which was reported.
+                None => return,
+            }
+        } else if delivery.segment.is_empty() {
+            continue;
+        }
+        // What is of an older subscription is in the state already.
+        if begun
+            .get(&from.peer)
+            .is_some_and(|it| Arc::ptr_eq(it, from))
+        {
+            take::<D, S>(&states, delivery);
+            changed.send_modify(|changes| *changes += 1);
+        }
+    }
+}
+
+/// Folds the messages of a segment.
+fn take<D: Datum, S: Fold<D>>(states: &States<S>, mut delivery: Delivery) {
+    let mut states = states.lock();
+    let Some(state) = states.get_mut(&delivery.from.peer) else {
+        return;
+    };
+    // Copied only where the application still has it.
+    let state = Arc::make_mut(state);
+    while let Some((sequence, bytes)) = delivery.segment.take() {
+        match decode_by::<D>(bytes, delivery.from.writer.get()) {
+            Ok(message) => state.fold(message),
+            Err(error) => delivery.from.pass_over(sequence, &error),
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! Deterministic building blocks for async code: tasks, timers, channels and the loop that drives a
+//! state machine.
+
+pub(crate) mod clock;
+pub(crate) mod driver;
+pub(crate) mod events;
+pub mod select;
+pub(crate) mod tasks;
+pub(crate) mod timer;
+pub mod watch;
+pub(crate) mod watched;
+
+pub(crate) use self::tasks::Tasks;

@@ -1,0 +1,355 @@
+//! Runs the machine of tickets: asks peers for theirs, and has them judged.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+use smalti_discovery::tickets::{
+    Decision, Expiration, GateId, Input, Machine, Mark, Marks, Output, Shown, TicketClass,
+};
+use smalti_discovery::{Catalog, Event as Notice};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use super::gate::{Decisions, Gates, Validators};
+use super::validator::{Holder, InvalidTicket, TicketValidator};
+use crate::connections::Connections;
+use crate::discovery::{Discovery, wallet};
+use crate::task::Tasks;
+use crate::task::driver::{Host, drive};
+use crate::watch;
+
+/// How long a peer is given to show its tickets, the dial included.
+const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+/// So many peers are asked at a time.
+const ASKED_MAX: usize = 64;
+
+/// All that can happen around the machine.
+pub(crate) enum Event {
+    Opened {
+        gate: GateId,
+        name: Arc<str>,
+        validators: Validators,
+        decided: watch::Sender<Decisions>,
+    },
+    Closed(GateId),
+    Wanted(GateId, PeerId),
+    KeysChanged(GateId),
+    Answered {
+        peer: PeerId,
+        class: TicketClass,
+        mark: Mark,
+        tickets: Option<Arc<[Bytes]>>,
+    },
+    /// The latest catalog. The next one is not sent before this one is dealt with.
+    Catalog(Catalog, OwnedSemaphorePermit),
+}
+
+/// Starts to judge tickets. There is no gate yet.
+pub(crate) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discovery) -> Gates {
+    let (events, queue) = mpsc::unbounded_channel();
+    let rng = ChaCha8Rng::from_seed(tasks.runtime().seed("tickets"));
+    let worker = Worker {
+        tasks: tasks.clone(),
+        connections: connections.clone(),
+        discovery: discovery.clone(),
+        catalog: discovery.catalog(),
+        events: events.clone(),
+        gates: BTreeMap::new(),
+        changed: BTreeSet::new(),
+        asked: Arc::new(Semaphore::new(ASKED_MAX)),
+        follow_ups: VecDeque::new(),
+    };
+    let driver = tasks.clone();
+    tasks.spawn("judge tickets", async move {
+        drive(&driver, Machine::new(rng), worker, queue).await;
+    });
+    let (mut catalog, changed) = (discovery.catalog_watch(), events.clone());
+    let turns = Arc::new(Semaphore::new(1));
+    tasks.spawn("watch for tickets", async move {
+        while let Ok(turn) = turns.clone().acquire_owned().await
+            && let Ok(catalog) = catalog.changed().await
+            && changed.send(Event::Catalog(catalog, turn)).is_ok()
+        {}
+    });
+    Gates::new(events)
+}
+
+/// A gate, as its worker has it.
+struct Gate {
+    name: Arc<str>,
+    validators: Validators,
+    decisions: Decisions,
+    decided: watch::Sender<Decisions>,
+    /// Why peers were refused, so that people are told once.
+    told: BTreeMap<PeerId, InvalidTicket>,
+    closed: CancellationToken,
+}
+
+struct Worker {
+    tasks: Tasks,
+    connections: Connections,
+    discovery: Discovery,
+    catalog: Catalog,
+    events: mpsc::UnboundedSender<Event>,
+    gates: BTreeMap<GateId, Gate>,
+    /// The gates that have decided something in this turn.
+    changed: BTreeSet<GateId>,
+    asked: Arc<Semaphore>,
+    follow_ups: VecDeque<Input>,
+}
+
+impl Host for Worker {
+    type Machine = Machine;
+    type Event = Event;
+
+    fn input(&mut self, event: Event) -> Option<Input> {
+        Some(match event {
+            Event::Opened {
+                gate,
+                name,
+                validators,
+                decided,
+            } => {
+                let classes = validators.iter().map(|it| it.class()).collect();
+                let closed = CancellationToken::new();
+                for validator in validators.iter() {
+                    self.watch_keys(gate, &**validator, closed.clone());
+                }
+                let decisions = Decisions::new();
+                let opened = Gate {
+                    name,
+                    validators,
+                    decisions,
+                    decided,
+                    told: BTreeMap::new(),
+                    closed,
+                };
+                self.gates.insert(gate, opened);
+                Input::Opened { gate, classes }
+            }
+            Event::Closed(gate) => {
+                self.gates.remove(&gate)?.closed.cancel();
+                Input::Closed(gate)
+            }
+            Event::Wanted(gate, peer) => Input::Wanted {
+                gate,
+                peer,
+                marks: self.catalog.get(&peer).map(Marks::of),
+            },
+            Event::KeysChanged(gate) => Input::KeysChanged(gate),
+            Event::Answered {
+                peer,
+                class,
+                mark,
+                tickets,
+            } => Input::Answered {
+                peer,
+                class,
+                mark,
+                tickets,
+            },
+            Event::Catalog(catalog, _turn) => {
+                let before = std::mem::replace(&mut self.catalog, catalog);
+                for peer in self.catalog.touched_since(&before) {
+                    let marks = self.catalog.get(&peer).map(Marks::of);
+                    if marks != before.get(&peer).map(Marks::of) {
+                        self.follow_ups.push_back(Input::Marked { peer, marks });
+                    }
+                }
+                return self.follow_ups.pop_front();
+            }
+        })
+    }
+
+    fn input_at(&mut self, _: Instant) -> Option<Input> {
+        Some(Input::Wall(self.tasks.runtime().wall()))
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Ask { peer, class, mark } => self.ask(peer, class, mark),
+            Output::Judge {
+                gate,
+                peer,
+                tickets,
+            } => self.judge(gate, peer, &tickets),
+            Output::Decided {
+                gate,
+                peer,
+                decision,
+            } => {
+                let Some(decider) = self.gates.get_mut(&gate) else {
+                    return;
+                };
+                if decision != Decision::Refused {
+                    decider.told.remove(&peer);
+                }
+                match decision {
+                    Decision::Undecided => drop(decider.decisions.remove(&peer)),
+                    Decision::Admitted => drop(decider.decisions.insert(peer, true)),
+                    Decision::Refused => drop(decider.decisions.insert(peer, false)),
+                }
+                self.changed.insert(gate);
+            }
+        }
+    }
+
+    fn follow_up(&mut self) -> Option<Input> {
+        self.follow_ups.pop_front()
+    }
+
+    fn end_turn(&mut self, _: &Machine) -> ControlFlow<()> {
+        for gate in std::mem::take(&mut self.changed) {
+            if let Some(gate) = self.gates.get(&gate) {
+                gate.decided.send_replace(gate.decisions.clone());
+            }
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+impl Worker {
+    /// Has tickets judged anew when the validator's keys change.
+    fn watch_keys(&self, gate: GateId, validator: &dyn TicketValidator, closed: CancellationToken) {
+        let Some(mut changes) = validator.key_changes() else {
+            return;
+        };
+        let events = self.events.clone();
+        self.tasks.spawn("watch keys of tickets", async move {
+            loop {
+                crate::select! {
+                    () = closed.cancelled() => return,
+                    changed = changes.changed() => {
+                        if changed.is_err() || events.send(Event::KeysChanged(gate)).is_err() {
+                            return;
+                        }
+                    },
+                }
+            }
+        });
+    }
+
+    fn ask(&self, peer: PeerId, class: TicketClass, mark: Mark) {
+        if peer == self.discovery.local_id() {
+            let tickets = self.discovery.wallet().shown_to(&peer, class);
+            let tickets = Some(tickets.into());
+            let _ = self.events.send(Event::Answered {
+                peer,
+                class,
+                mark,
+                tickets,
+            });
+            return;
+        }
+        let (tasks, connections) = (self.tasks.clone(), self.connections.clone());
+        let (events, asked) = (self.events.clone(), self.asked.clone());
+        self.tasks.spawn("ask for tickets", async move {
+            let Ok(_turn) = asked.acquire_owned().await else {
+                return;
+            };
+            let asking = wallet::ask(&connections, peer, class);
+            let tickets = match tasks.timeout(ASK_TIMEOUT, "tickets of a peer", asking).await {
+                Some(Ok(tickets)) => Some(tickets.into()),
+                Some(Err(error)) => {
+                    tracing::debug!(peer = %peer.short(), %error, "a peer does not show its tickets");
+                    None
+                }
+                None => {
+                    tracing::debug!(peer = %peer.short(), "a peer does not show its tickets in time");
+                    None
+                }
+            };
+            // Fails only where the node shuts down.
+            let _ = events.send(Event::Answered {
+                peer,
+                class,
+                mark,
+                tickets,
+            });
+        });
+    }
+
+    fn judge(&mut self, gate: GateId, peer: PeerId, tickets: &Shown) {
+        let Some(judge) = self.gates.get(&gate) else {
+            return;
+        };
+        // It has just left the catalog, and is judged where it comes back.
+        let Some(entry) = self.catalog.get(&peer) else {
+            return;
+        };
+        let holder = Holder::new(entry, self.tasks.runtime().wall());
+        let judged = judge.validators.iter().map(|validator| {
+            let shown = tickets.get(&validator.class());
+            best(&**validator, shown.map_or(&[], |it| &**it), &holder)
+        });
+        // It needs a good ticket for each, so the first that expires ends it.
+        let admitted = judged.collect::<Result<Vec<Expiration>, InvalidTicket>>();
+        let admitted = admitted.map(|all| all.into_iter().min().unwrap_or(Expiration::Never));
+        if let Err(why) = &admitted {
+            self.tell(gate, peer, why);
+        }
+        self.follow_ups.push_back(Input::Judged {
+            gate,
+            peer,
+            admitted: admitted.ok(),
+        });
+    }
+
+    /// Tells people why a peer is not let in, unless it is for the same reason as before.
+    fn tell(&mut self, gate: GateId, peer: PeerId, why: &InvalidTicket) {
+        let Some(gate) = self.gates.get_mut(&gate) else {
+            return;
+        };
+        if gate.told.insert(peer, why.clone()).as_ref() == Some(why) {
+            return;
+        }
+        if peer == self.discovery.local_id() {
+            tracing::warn!(to = %gate.name, %why, "this node would not let itself in, and waits: add a ticket to it");
+        } else {
+            tracing::warn!(peer = %peer.short(), to = %gate.name, %why, "a node is not let in");
+        }
+        self.discovery.notify(Notice::TicketRejected {
+            peer,
+            to: gate.name.clone(),
+            why: why.to_string().into(),
+        });
+    }
+}
+
+/// Until when the best of the tickets lets the holder in, or why none does.
+fn best(
+    validator: &dyn TicketValidator,
+    tickets: &[Bytes],
+    holder: &Holder<'_>,
+) -> Result<Expiration, InvalidTicket> {
+    let mut best = Err(InvalidTicket::new(
+        "it shows no ticket of the kind that is asked for",
+    ));
+    for ticket in tickets {
+        // The application's code reads what a peer has sent. A panic there must not end the task that judges for all gates.
+        let judged = AssertUnwindSafe(|| validator.validate(ticket, holder));
+        let judged = catch_unwind(judged)
+            .unwrap_or_else(|_| Err(InvalidTicket::new("the validator has panicked")));
+        let is_better = match (&best, &judged) {
+            (Ok(best), Ok(until)) => until > best,
+            (Ok(_), Err(_)) => false,
+            (Err(_), _) => true,
+        };
+        if is_better {
+            best = judged;
+        }
+    }
+    match best {
+        Ok(until) if until.is_over(holder.now()) => {
+            Err(InvalidTicket::new("its ticket has expired"))
+        }
+        best => best,
+    }
+}
