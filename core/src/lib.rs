@@ -22,7 +22,6 @@
 //   runtime
 
 mod admin;
-#[doc(hidden)]
 pub mod buggify;
 pub mod collections;
 mod connections;
@@ -51,6 +50,8 @@ pub use smalti_messaging::streams::Criteria;
 
 pub use self::admin::metrics;
 pub use self::buggify::buggify;
+#[doc(hidden)]
+pub use self::buggify::decide_by;
 pub use self::collections::declare::{
     CollectionDef, ConsumerOf, ProducerOf, ReaderDef, ReaderDef as CollectionReader, ReaderOf,
     StreamConsumer, StreamDef, StreamProducer, WriterDef, WriterDef as CollectionWriter, WriterOf,
@@ -72,6 +73,9 @@ pub mod declare {
 
 /// What the other modules are built of.
 pub mod primitives {
-    pub use smalti_base::id::*;
+    pub use smalti_base::id::{
+        Digest, FunctionId, GroupId, Id, Incarnation, InvalidSignature, Kind, NetworkId,
+        ParseIdError, PeerId, SecretKey, Signature, StoreId, StreamId, Tag, UniqueId, kind,
+    };
     pub use smalti_base::time::{Duration, Instant, WallTime};
 }

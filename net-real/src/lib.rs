@@ -30,11 +30,11 @@
 //!
 //! Tests run the same application in a simulated cluster: see the crate `smalti-sim`.
 //!
-//! # Beneath
+//! # The production backend
 //!
-//! All of `smalti_core` is found here too: the protocols, and what a node needs of the world. This crate adds that world:
-//! [`QuicRuntime`], with the transport of [`transport`], the system's randomness ([`Random`]), and the durable store of a data
-//! directory ([`storage`]).
+//! Nodes run on [`QuicRuntime`] by default. It implements the [`runtime`] traits with QUIC
+//! ([`transport`]), the operating system's randomness ([`Random`]) and a data directory
+//! ([`storage`]).
 
 #[cfg(feature = "dht")]
 mod directory;
@@ -49,4 +49,12 @@ pub mod transport;
 
 pub use quic_runtime::QuicRuntime;
 pub use random::Random;
-pub use smalti_core::*;
+pub use smalti_core::{
+    Bytes, CollectionDef, CollectionReader, CollectionWriter, Consistency, Consumer, ConsumerOf,
+    Criteria, Datum, Digest, FunctionId, Group, GroupId, GroupKey, Network, NetworkBuilder,
+    NetworkId, PeerId, Producer, ProducerOf, Raw, ReaderDef, ReaderOf, SecretKey, StoreId,
+    StreamConsumer, StreamDef, StreamId, StreamProducer, Strong, Tag, UniqueId, Weak, WriterDef,
+    WriterOf, buggify, collection, collections, declare, discovery, function, functions, groups,
+    id, leases, metrics, network, primitives, runtime, select, stream, streams, tag, time,
+    unique_id, watch,
+};

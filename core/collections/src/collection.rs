@@ -62,7 +62,7 @@ pub struct Reply {
     /// Values are in it as they were written.
     pub encoded: Bytes,
     /// Those that were written by another schema than that of the caller's type.
-    pub(super) others: Vec<Other>,
+    pub others: Vec<Other>,
 }
 
 impl Reply {

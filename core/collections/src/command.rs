@@ -16,20 +16,20 @@ pub const RESULTS_LEN_MAX: usize = COMMAND_LEN_MAX;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
     /// The schemas of the keys of who has written it.
-    pub(super) keys: Fingerprint,
+    pub keys: Fingerprint,
     /// The schema that the values in it are written by.
-    pub(super) values: Fingerprint,
+    pub values: Fingerprint,
     /// How many operations there are.
-    pub(super) count: u32,
+    pub count: u32,
     /// The operations, one after the other.
     pub operations: Bytes,
     /// What members need besides, where not all have the same types.
-    pub(super) beside: Option<Box<Beside>>,
+    pub beside: Option<Box<Beside>>,
 }
 
 /// What most commands need not say.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Beside {
+pub struct Beside {
     /// The schemas, where the collection is not known to have them.
     pub(super) introduction: Option<Introduction>,
     /// By which schema the writer's own type writes values, where those of the command are written by another one.

@@ -6,7 +6,7 @@ mod backend;
 mod builder;
 mod handle;
 
-pub use smalti_base::wire::CloseCode;
+pub use smalti_base::wire::{Alpn, CloseCode, Side};
 
 pub use self::backend::{Backend, Provides, World};
 pub use self::builder::NetworkBuilder;

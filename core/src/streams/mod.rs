@@ -38,7 +38,7 @@ pub use handle::Streams;
 pub(crate) use handle::{Subscriptions, start};
 pub use producer::{Producer, ProducerBuilder};
 pub use roster::{Stats, SubscriptionState, SubscriptionStats};
-pub use smalti_base::schema::Difference;
+pub use smalti_base::schema::{Difference, Fit, Schema};
 pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};
 pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
 pub use smalti_messaging::streams::criteria::{Field, Value};

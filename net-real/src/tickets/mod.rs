@@ -39,5 +39,8 @@ mod token;
 pub use builder::JwtTicketBuilder;
 pub use jwt::Jwt;
 pub use keys::{Algorithm, KeyError, KeySet, SigningKey, VerifyingKey};
-pub use smalti_core::tickets::*;
+pub use smalti_core::tickets::{
+    Expiration, Holder, InvalidTicket, RenewalError, TICKET_BYTES_MAX, TICKETS_MAX, Ticket,
+    TicketClass, TicketValidator,
+};
 pub use token::{Claims, Token};

@@ -5,6 +5,7 @@
 //! the hash, so ids of two kinds never mix. A node is named by its public key, [`PeerId`].
 
 mod const_blake3;
+#[doc(hidden)]
 pub mod hex;
 mod incarnation;
 mod keys;
@@ -19,6 +20,7 @@ pub use hex::ParseIdError;
 pub use incarnation::Incarnation;
 pub use keys::{InvalidSignature, PeerId, SecretKey, Signature};
 use rand::Rng;
+#[doc(hidden)]
 pub use remembered::remember_signatures;
 
 /// The order of two ids, which is that of their bytes. Ids are the keys of most maps, and two numbers compare faster than `memcmp` is called.
