@@ -22,6 +22,7 @@
 //   runtime
 
 mod admin;
+#[doc(hidden)]
 pub mod buggify;
 pub mod collections;
 mod connections;
@@ -50,8 +51,6 @@ pub use smalti_messaging::streams::Criteria;
 
 pub use self::admin::metrics;
 pub use self::buggify::buggify;
-#[doc(hidden)]
-pub use self::buggify::decide_by;
 pub use self::collections::declare::{
     CollectionDef, ConsumerOf, ProducerOf, ReaderDef, ReaderDef as CollectionReader, ReaderOf,
     StreamConsumer, StreamDef, StreamProducer, WriterDef, WriterDef as CollectionWriter, WriterOf,

@@ -25,7 +25,7 @@ enum Command {
     Campaign(campaign::Command),
     /// Breaks the rules of the protocol one by one, and looks whether a scenario notices.
     ///
-    /// Builds itself anew with the broken rules in it, in a target folder of its own. Prints for each
+    /// Prints for each
     /// rule from how many starts it was noticed, and after how many seeds; then runs the same seeds
     /// with all rules in force.
     Mutants(Mutants),

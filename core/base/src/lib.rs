@@ -14,5 +14,5 @@ pub mod time;
 pub mod wire;
 
 pub use machine::Machine;
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 pub use mutants::{Mutant, assert_noticed};

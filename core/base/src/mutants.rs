@@ -1,12 +1,14 @@
-//! Deliberate bugs, and the one place where a rule asks whether it is broken.
+//! Deliberate bugs (mutants), which prove that the tests cover each safety rule.
 
-/// Whether whoever has this configuration breaks the rule of this [`Mutant`]. Never, and at no cost, in a normal build.
+/// Returns whether `$config` enables the `Mutant` named `$rule`.
+///
+/// Expands to `false` unless the calling crate is built with its `testing` feature.
 #[macro_export]
 macro_rules! mutant {
     ($config:expr, $rule:ident) => {{
-        #[cfg(smalti_mutants)]
+        #[cfg(feature = "testing")]
         let breaks = $config.mutant == Some($crate::Mutant::$rule);
-        #[cfg(not(smalti_mutants))]
+        #[cfg(not(feature = "testing"))]
         let breaks = {
             let _ = &$config;
             false
@@ -15,9 +17,8 @@ macro_rules! mutant {
     }};
 }
 
-/// A deliberate bug, for the campaign and for tests to find: it shows that they would notice the loss of the
-/// rule that the bug breaks. Compiled under `--cfg smalti_mutants` alone.
-#[cfg(smalti_mutants)]
+/// A deliberate bug that disables one safety rule. A test or a campaign must detect each of them.
+#[cfg(feature = "testing")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[allow(missing_docs)]
 pub enum Mutant {
@@ -106,7 +107,7 @@ pub enum Mutant {
     BackupLostInSnapshot,
 }
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 impl Mutant {
     /// All of them, with the rule that each breaks.
     pub const ALL: &'static [(Self, &'static str)] = &[
@@ -440,7 +441,7 @@ impl Mutant {
 }
 
 /// Asserts that each test fails where its rule is broken; `breaking` makes what it is run with.
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 pub fn assert_noticed<C>(noticed_by: &[(Mutant, fn(C))], breaking: impl Fn(Mutant) -> C) {
     for (mutant, test) in noticed_by {
         let config = breaking(*mutant);

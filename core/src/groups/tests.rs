@@ -427,7 +427,7 @@ fn who_is_online_after_a_restart_has_what_lies_above_its_snapshot() {
     restarted_member_is_online_with_all_that_was_acknowledged(Config::default());
 }
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::{Mutant, assert_noticed};

@@ -49,14 +49,14 @@ pub(super) struct Shape {
     #[serde(default)]
     pub(super) full_depth: bool,
     /// Has all members break a rule, by its name: the failures of deliberate bugs can be looked at and made smaller, too.
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     #[arg(long, value_name = "NAME", value_parser = mutant)]
     #[serde(skip)]
     pub(super) mutant: Option<smalti_base::Mutant>,
 }
 
 /// The deliberate bug that is called so.
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 fn mutant(name: &str) -> Result<smalti_base::Mutant, String> {
     let all = smalti_base::Mutant::ALL.iter();
     let found = all
@@ -70,7 +70,7 @@ impl Shape {
         Options {
             nodes: self.nodes,
             full_depth: self.full_depth,
-            #[cfg(smalti_mutants)]
+            #[cfg(feature = "testing")]
             mutant: self.mutant,
             ..Options::default()
         }

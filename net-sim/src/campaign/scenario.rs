@@ -73,7 +73,7 @@ pub struct Options {
     /// Whole nodes have production's QUIC stack and stores.
     pub full_depth: bool,
     /// The rule that all members break.
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
 }
 

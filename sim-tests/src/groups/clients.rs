@@ -52,7 +52,6 @@ pub(super) struct Setting {
     pub(super) tickets: Option<Duration>,
 }
 
-#[cfg(smalti_mutants)]
 impl Setting {
     /// The same, with a rule that all members break.
     pub(super) fn with_mutant(mut self, mutant: Option<smalti_base::Mutant>) -> Self {

@@ -86,7 +86,6 @@ impl Scenario for Created {
             operators: None,
             tickets: None,
         };
-        #[cfg(smalti_mutants)]
         let setting = setting.with_mutant(options.mutant);
         let findings = Findings::default();
         findings.reach(match storage {

@@ -71,7 +71,6 @@ impl Scenario for PowerCut {
             operators: None,
             tickets: None,
         };
-        #[cfg(smalti_mutants)]
         let setting = setting.with_mutant(options.mutant);
         let has_real_stores = chance(rng, 250_000);
         let slowness = [1, 10, 100][below(rng, 3) as usize];

@@ -123,7 +123,7 @@ struct Hunt {
 /// Does what was asked for. `true` where each mutant was shown.
 ///
 /// # Errors
-/// Where `out` cannot be written. Within the result: where the mutants cannot be built or found.
+/// Where `out` cannot be written. Within the result: where the mutants cannot be found.
 pub fn mutants(
     arguments: &Mutants,
     scenarios: &[&dyn Scenario],
@@ -169,7 +169,7 @@ pub fn mutants(
             }),
             None => writeln!(
                 out,
-                "{} is left to the tests of smalti-core, which are instant: no run under faults would show it",
+                "{} is left to the scripts and unit tests, because no scenario reaches it",
                 name(mutant)
             )?,
         }

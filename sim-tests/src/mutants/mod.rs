@@ -1,20 +1,14 @@
-//! `campaign mutants`: whether the simulator would notice the loss of a rule.
+//! `campaign mutants`: checks that the scenarios detect deliberate bugs.
 //!
-//! Each mutant is the protocol with one of its rules broken on purpose. They exist only in a build of their
-//! own, which the command makes; a scenario that passes where a rule is broken has no teeth for it.
+//! A mutant is the protocol with one safety rule disabled. If a scenario passes with a mutant, the
+//! scenario does not test that rule.
 
-#[cfg(smalti_mutants)]
 mod hunt;
-#[cfg(not(smalti_mutants))]
-mod launch;
 
 use std::num::{NonZeroU64, NonZeroUsize};
 
 use clap::Args;
-#[cfg(smalti_mutants)]
 pub use hunt::mutants;
-#[cfg(not(smalti_mutants))]
-pub use launch::mutants;
 use smalti_sim::campaign::Misuse;
 
 /// What is asked of the command.
@@ -41,22 +35,7 @@ pub struct Mutants {
     pub(super) jobs: Option<NonZeroUsize>,
 }
 
-#[cfg(not(smalti_mutants))]
-impl Mutants {
-    /// The same, as words of a command line.
-    pub(super) fn as_command_line(&self) -> Vec<String> {
-        let mut words = vec![
-            format!("--starts={}", self.starts),
-            format!("--minutes={}", self.minutes),
-        ];
-        words.extend(self.shrink.then(|| "--shrink".to_owned()));
-        words.extend(self.jobs.map(|jobs| format!("--jobs={jobs}")));
-        words.extend(self.mutant.iter().map(|name| format!("--mutant={name}")));
-        words
-    }
-}
-
-/// The mutants cannot be built, run, or found.
+/// The mutants cannot be found.
 fn misuse(cause: &str) -> Misuse {
     Misuse::Other(format!("mutants: {cause}"))
 }

@@ -128,10 +128,7 @@ impl Plan {
             };
         }
         let trials = draw_trials(streams, members, &mut config);
-        #[cfg(smalti_mutants)]
-        {
-            config.mutant = options.mutant;
-        }
+        config.mutant = options.mutant;
         let calm_until = match trials.beginning {
             Beginning::Together => calm_until,
             Beginning::Alone | Beginning::Apart(..) => {

@@ -120,10 +120,7 @@ impl Scenario for Rolling {
         let hosts = options.nodes(HOSTS) as usize;
         let rng = &mut Streams::new(seed).stream("versions");
         let mut config = ConsensusConfig::default();
-        #[cfg(smalti_mutants)]
-        {
-            config.mutant = options.mutant;
-        }
+        config.mutant = options.mutant;
         let findings = Findings::default();
         if chance(rng, 500_000) {
             config.snapshot_interval = 64;

@@ -27,7 +27,7 @@ pub struct Config {
     /// jitter 0.5.
     pub offer_again: Backoff,
     /// The rule that this node breaks.
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
 }
 
@@ -43,7 +43,7 @@ impl Default for Config {
             second_dial_delay: Duration::from_millis(200),
             redial: Backoff::default(),
             offer_again: Backoff::new(first, max, 0.5).expect("1 s is below 30 s"),
-            #[cfg(smalti_mutants)]
+            #[cfg(feature = "testing")]
             mutant: None,
         }
     }

@@ -122,7 +122,7 @@ pub struct Config {
     /// Where it is proved that they are gone it goes on at once. Default: `None`.
     pub recover_after: Option<Duration>,
     /// The rule that this member breaks.
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     #[serde(skip)]
     pub mutant: Option<smalti_base::Mutant>,
 }
@@ -151,7 +151,7 @@ impl Default for Config {
             sessions_max: 4_096,
             session_bytes_max: 1 << 20,
             recover_after: None,
-            #[cfg(smalti_mutants)]
+            #[cfg(feature = "testing")]
             mutant: None,
         }
     }

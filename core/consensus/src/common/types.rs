@@ -242,7 +242,7 @@ impl Charter {
             parts.push(voter.incarnation.as_bytes());
         }
         // Incarnations are fresh as well: the deliberate bug has neither.
-        #[cfg(smalti_mutants)]
+        #[cfg(feature = "testing")]
         if self.nonce == [0; 32] {
             let peers = self.voters.iter().map(|voter| &voter.peer.as_bytes()[..]);
             parts = peers.collect();

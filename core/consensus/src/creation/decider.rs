@@ -81,7 +81,7 @@ pub struct Decider {
     heard: BTreeMap<PeerId, (u64, BTreeSet<GroupId>)>,
     outputs: VecDeque<Output>,
     /// The rule that it breaks.
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     mutant: Option<smalti_base::Mutant>,
 }
 
@@ -132,13 +132,13 @@ impl Decider {
             groups: BTreeMap::new(),
             heard: BTreeMap::new(),
             outputs: VecDeque::new(),
-            #[cfg(smalti_mutants)]
+            #[cfg(feature = "testing")]
             mutant: None,
         }
     }
 
     /// The same with a deliberate bug.
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     #[must_use]
     pub fn breaking(mut self, mutant: Option<smalti_base::Mutant>) -> Self {
         self.mutant = mutant;

@@ -169,7 +169,7 @@ fn a_decider_with_a_new_key_listens_to_who_knows_its_address_alone() {
     assert_eq!(told(&case.outputs()), [(1, Some(1))]);
 }
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::{Mutant, assert_noticed};

@@ -112,7 +112,7 @@ impl Group {
             *id
         });
         let due: Vec<PeerId> = due.collect();
-        #[cfg(smalti_mutants)]
+        #[cfg(feature = "testing")]
         let due = crate::group::peers::in_any_order(&self.config, due);
         for peer in due {
             self.say_hello(peer);
@@ -392,7 +392,7 @@ impl Group {
 }
 
 /// `peers` in the order of a default-hashed set, where that rule is broken.
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 #[allow(clippy::disallowed_types)]
 pub(super) fn in_any_order(config: &crate::Config, peers: Vec<PeerId>) -> Vec<PeerId> {
     if !smalti_base::mutant!(config, DefaultHashedOrder) {

@@ -369,7 +369,7 @@ mod tests {
         assert!(left(judge(&ours, at(8, 2), &others)).is_proved());
     }
 
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     #[test]
     fn deliberate_bugs_are_noticed() {
         let config = Config {

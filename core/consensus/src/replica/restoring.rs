@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(*member.replica.restoring(), Restoring::default());
     }
 
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     #[test]
     fn deliberate_bugs_are_noticed() {
         use smalti_base::{Mutant, assert_noticed};

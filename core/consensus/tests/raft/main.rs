@@ -6,7 +6,6 @@
 //! to be done only by whoever understands what has changed them.
 
 mod cluster;
-#[cfg(smalti_mutants)]
 mod mutants;
 mod names;
 mod script;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 use smalti_base::Mutant;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
@@ -30,7 +30,7 @@ pub struct Outcomes<T> {
     bytes: usize,
     /// When the latest call was done that is forgotten.
     forgotten_at: Option<Instant>,
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     mutant: Option<Mutant>,
 }
 
@@ -55,7 +55,7 @@ impl<T: Clone> Outcomes<T> {
             done: VecDeque::new(),
             bytes: 0,
             forgotten_at: None,
-            #[cfg(smalti_mutants)]
+            #[cfg(feature = "testing")]
             mutant: None,
         }
     }
@@ -129,7 +129,7 @@ mod tests {
         nothing_is_begun_twice(Outcomes::new(RUN));
     }
 
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     #[test]
     fn deliberate_bugs_are_noticed() {
         let noticed_by: [(Mutant, fn(Outcomes<&'static str>)); 1] =

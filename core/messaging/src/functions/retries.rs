@@ -1,6 +1,6 @@
 //! What becomes of a call whose handler was lost while it had it.
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 use smalti_base::Mutant;
 use smalti_base::mutant;
 
@@ -31,7 +31,7 @@ pub struct Retries {
     pub is_patient: bool,
     /// In parts of a retry.
     left: u32,
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     mutant: Option<Mutant>,
 }
 
@@ -43,7 +43,7 @@ impl Retries {
             is_idempotent,
             is_patient,
             left: MAX * CALLS_PER_RETRY,
-            #[cfg(smalti_mutants)]
+            #[cfg(feature = "testing")]
             mutant: None,
         }
     }
@@ -106,7 +106,7 @@ mod tests {
         assert!((0..1_000).all(|_| patient.after_loss(false) == AfterLoss::TryAnother));
     }
 
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     #[test]
     fn deliberate_bugs_are_noticed() {
         let noticed_by: [(Mutant, fn(Retries)); 1] = [(

@@ -259,7 +259,7 @@ fn a_late_consumer_gets_all_in_several_batches() {
     a_late_consumer_gets_all(keeping(History::last(1_000), 200, 0));
 }
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::Mutant;

@@ -45,7 +45,7 @@ pub(super) struct Kept {
     /// What the slowest of them has not had, in bytes. Each message that is sent asks for it.
     behind: u64,
     /// The rule that it breaks.
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     pub(super) mutant: Option<smalti_base::Mutant>,
 }
 
@@ -125,7 +125,7 @@ impl Kept {
             base: 0,
             followers: [None, None],
             behind: 0,
-            #[cfg(smalti_mutants)]
+            #[cfg(feature = "testing")]
             mutant: None,
         }
     }

@@ -56,7 +56,7 @@ fn what_was_proved_on_one_connection_is_not_on_the_next() {
     proof_of_another_connection_is_refused(Config::default());
 }
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::{Mutant, assert_noticed};

@@ -139,7 +139,7 @@ fn who_knows_the_key_and_has_no_ticket_stays_outside() {
     is_let_in_by_its_ticket_alone(Config::default());
 }
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::{Mutant, assert_noticed};

@@ -52,7 +52,7 @@ impl Cluster {
             "start" | "restart" => {
                 let is_known = *what == "restart";
                 let decider = Decider::new(self.now, is_known, false);
-                #[cfg(smalti_mutants)]
+                #[cfg(feature = "testing")]
                 let decider = decider.breaking(self.config.mutant);
                 self.deciding.decider = Some(decider);
                 self.link_all();

@@ -64,7 +64,7 @@ pub struct Config {
     /// The state to ask for, by the fingerprint of its type, where it is that which is wanted.
     pub state: Option<Digest>,
     /// The rule that it breaks.
-    #[cfg(smalti_mutants)]
+    #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
 }
 

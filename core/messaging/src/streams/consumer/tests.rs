@@ -275,7 +275,7 @@ fn what_was_received_is_not_asked_for_again(config: Config) {
     );
 }
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::Mutant;

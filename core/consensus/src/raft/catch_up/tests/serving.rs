@@ -60,7 +60,7 @@ fn only_what_is_committed_is_served() {
     assert_eq!(answer, gone);
 }
 
-#[cfg(smalti_mutants)]
+#[cfg(feature = "testing")]
 #[test]
 fn a_mutant_serves_what_is_not_committed() {
     let config = crate::Config {
