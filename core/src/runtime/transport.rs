@@ -176,6 +176,9 @@ pub trait RecvStream: Send + 'static {
     ///
     /// What is not read holds the peer back: there is no buffer beyond the flow-control window.
     ///
+    /// A stream that has arrived completely can be read to its end even after the connection has
+    /// closed. A sender may therefore close the connection once the stream is acknowledged.
+    ///
     /// # Errors
     /// [`StreamError`]: nothing more will arrive.
     fn poll_read(

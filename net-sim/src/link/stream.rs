@@ -360,6 +360,12 @@ impl RecvHalf {
         Ok((taken > 0).then_some(Some(taken)))
     }
 
+    /// Returns whether all data and the end of the stream have arrived and are wanted.
+    pub(super) fn is_complete(&self) -> bool {
+        let buffered: u64 = self.pieces.values().map(|piece| piece.len() as u64).sum();
+        self.reset.is_none() && !self.stopped && self.len == Some(self.read + buffered)
+    }
+
     pub(super) fn is_readable(&self) -> bool {
         self.reset.is_some()
             || self.len == Some(self.read)

@@ -57,6 +57,23 @@ pub async fn a_close_ends_what_waits_on_the_connection(world: World) {
     );
 }
 
+/// A node that shuts down waits for acknowledgements, but not until its peers have read the data.
+pub async fn an_acknowledged_stream_can_be_read_after_the_close(world: World) {
+    let pair = Pair::start(&world).await;
+    let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
+    let sent = pattern(10_000);
+    assert_eq!(try_write(&mut *send, sent.clone()).await, Ok(()));
+    send.finish();
+    let stopped = poll_fn(|cx| send.poll_stopped(cx));
+    assert_eq!(
+        pair.a.within("the acknowledgement", stopped).await,
+        Ok(None)
+    );
+    pair.a_to_b.close(CloseCode::GRACEFUL_SHUTDOWN, "");
+    pair.a.within("the close", pair.b_to_a.closed()).await;
+    assert_eq!(try_read_to_end(&mut *recv).await, Ok(sent.to_vec()));
+}
+
 /// A connection that nobody holds does not stay open.
 pub async fn dropping_all_handles_closes_the_connection(world: World) {
     let Pair {

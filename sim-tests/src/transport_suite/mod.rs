@@ -60,6 +60,7 @@ macro_rules! transport_suite {
             streams::a_hundred_streams_may_be_open_at_once
             closing::the_code_and_the_reason_of_a_close_are_seen_by_the_peer
             closing::a_close_ends_what_waits_on_the_connection
+            closing::an_acknowledged_stream_can_be_read_after_the_close
             closing::dropping_all_handles_closes_the_connection
             closing::a_closed_endpoint_tells_its_peers_and_does_nothing_more
             closing::a_node_is_reached_again_after_its_endpoint_was_bound_anew

@@ -111,6 +111,8 @@ pub(in crate::link) struct Connection {
     pub(in crate::link) closed: Option<ConnectionError>,
     pub(in crate::link) notices: VecDeque<Notice>,
     streams: BTreeMap<u64, Stream>,
+    /// The streams that had arrived completely when the connection closed and can still be read.
+    unread: BTreeMap<u64, RecvHalf>,
     next_stream: u64,
     peer_max_streams: u64,
     max_streams: u64,
@@ -166,6 +168,7 @@ impl Connection {
             closed: None,
             notices: VecDeque::new(),
             streams: BTreeMap::new(),
+            unread: BTreeMap::new(),
             next_stream: match side {
                 Side::Dialer => 0,
                 Side::Acceptor => 1,
@@ -289,6 +292,17 @@ impl Connection {
         result
     }
 
+    /// Reads a stream that had arrived completely when the connection closed. Returns `None` for
+    /// any other stream.
+    pub(in crate::link) fn read_after_close(
+        &mut self,
+        id: u64,
+        chunks: &mut Vec<Bytes>,
+        limit: usize,
+    ) -> Option<Option<usize>> {
+        self.unread.get_mut(&id)?.read(chunks, limit).ok()?
+    }
+
     pub(in crate::link) fn stop(&mut self, id: u64, code: CloseCode) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -346,7 +360,10 @@ impl Connection {
         if self.closed.is_none() {
             self.closed = Some(error);
             self.notices.push_back(Notice::Closed);
-            self.streams.clear();
+            self.unread = (std::mem::take(&mut self.streams).into_iter())
+                .filter(|(_, stream)| stream.recv.is_complete())
+                .map(|(id, stream)| (id, stream.recv))
+                .collect();
             self.sent.clear();
             self.control.clear();
             self.datagrams_out.clear();

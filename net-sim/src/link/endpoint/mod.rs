@@ -314,6 +314,11 @@ impl Endpoint {
         chunks: &mut Vec<Bytes>,
         limit: usize,
     ) -> Result<Option<Option<usize>>, StreamError> {
+        if let Some(connection) = self.connections.get_mut(&handle)
+            && let Some(read) = connection.read_after_close(stream, chunks, limit)
+        {
+            return Ok(Some(read));
+        }
         let connection = open_in(&mut self.connections, handle)?;
         let read = connection.read(stream, chunks, limit);
         if connection.has_control() {
