@@ -103,6 +103,7 @@ pub enum Mutant {
     LostCallTriedElsewhere,
     CallOfFormerRunBegun,
     ReceivedAskedForAgain,
+    PendingSubscriptionCancelled,
     PlaceBeforeCaughtUp,
     BackupLostInSnapshot,
 }
@@ -428,6 +429,10 @@ impl Mutant {
         (
             Self::ReceivedAskedForAgain,
             "a consumer goes on after the last message that it has received",
+        ),
+        (
+            Self::PendingSubscriptionCancelled,
+            "a consumer waits for the reply of a producer that the catalog no longer lists",
         ),
         (
             Self::PlaceBeforeCaughtUp,

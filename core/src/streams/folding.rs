@@ -166,10 +166,12 @@ impl Folding {
             let folded = run_blocking(&**runtime, "fold messages", move || folding.advance(&of));
             if folded.await != Some(true) {
                 // The application's code has panicked, which was reported. Messages flow without it.
-                break;
+                core.fanout.follow_no_more(Behind::Fold);
+                return;
             }
         }
-        core.fanout.follow_no_more(Behind::Fold);
+        // The fold stays registered after the producer has closed, because a view that was accepted
+        // earlier may not have taken its snapshot yet.
     }
 
     /// Folds what was sent; `false` where that has panicked before.

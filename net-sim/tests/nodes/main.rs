@@ -5,6 +5,7 @@ mod leases;
 mod nearby;
 mod restarts;
 mod stalled_peers;
+mod stream_close;
 mod stream_history;
 mod stream_sinks;
 mod stream_switch;

@@ -80,6 +80,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LostCallTriedElsewhere
         | Mutant::CallOfFormerRunBegun
         | Mutant::ReceivedAskedForAgain
+        | Mutant::PendingSubscriptionCancelled
         | Mutant::PlaceBeforeCaughtUp
         | Mutant::BackupLostInSnapshot
         | Mutant::AddressTakenForId

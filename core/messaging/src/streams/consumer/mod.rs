@@ -20,10 +20,14 @@
 //! subscribes there before it leaves the one it had, and lets that send what it has taken in by then. A producer that
 //! is lost, or lets it wait, is replaced at once.
 //!
-//! A producer that is no longer accepted is unsubscribed from, whatever the state. One that is no longer named is
-//! not: it is about to end, and will say so once it has sent what it has; it is then forgotten. The place in
-//! a producer's sequence is kept, so that what it sends meanwhile is counted when it is subscribed to again, also
-//! where it has restarted in between. The next subscription to it asks for what was sent since then.
+//! If the predicates no longer accept a producer, the consumer unsubscribes immediately. If the
+//! catalog no longer lists a producer, the producer is closing. A subscription to it, or a request
+//! that it may already have accepted, then continues until the producer ends it, and is not
+//! retried.
+//!
+//! The consumer remembers its position in each producer's sequence. The next subscription resumes
+//! at that position, and messages that are no longer available are reported as missing, even if
+//! the producer has restarted.
 
 mod cost;
 
@@ -288,7 +292,7 @@ pub enum State {
 #[derive(Debug)]
 struct Producer {
     version: EntryVersion,
-    /// Whether the catalog names it. If not, only the subscription that is there is kept.
+    /// Whether the catalog lists the producer. If not, it is forgotten when its attempt ends.
     named: bool,
     /// `None` where it is named, but not accepted.
     link: Option<Link>,
@@ -397,23 +401,32 @@ impl Machine {
         })
     }
 
-    /// What it has sent is not to be lost because the news of its end were faster.
+    /// Handles a producer that the catalog no longer lists.
     fn gone(&mut self, peer: PeerId) {
-        match self.producers.get_mut(&peer) {
-            Some(producer)
-                if matches!(
-                    producer.link,
-                    Some(Link::Subscribed { .. } | Link::Leaving { .. })
-                ) =>
-            {
-                producer.named = false;
-            }
-            Some(_) => {
-                self.leave(peer);
-                self.producers.remove(&peer);
-            }
-            None => {}
+        let Some(producer) = self.producers.get_mut(&peer) else {
+            return;
+        };
+        producer.named = false;
+        // Safety: gossip and subscriptions use different connections, so the catalog update can
+        // overtake the producer's reply and the messages behind it. Only the subscription's own
+        // stream shows whether the producer accepted the request and what it sent.
+        let may_deliver = if mutant!(self.config, PendingSubscriptionCancelled) {
+            matches!(
+                producer.link,
+                Some(Link::Subscribed { .. } | Link::Leaving { .. })
+            )
+        } else {
+            producer.link.as_ref().is_some_and(Link::may_deliver)
+        };
+        if !may_deliver {
+            self.forget(peer);
         }
+    }
+
+    /// Cancels any attempt with `peer` and removes the producer.
+    fn forget(&mut self, peer: PeerId) {
+        self.leave(peer);
+        self.producers.remove(&peer);
     }
 
     fn named(&mut self, candidate: Candidate) {
@@ -605,6 +618,9 @@ impl Machine {
             self.set_link(peer, Some(link));
             self.outputs
                 .push_back(Output::Event(Event::Refused { peer, refusal }));
+            if self.producers.get(&peer).is_some_and(|it| !it.named) {
+                self.forget(peer);
+            }
         }
     }
 
@@ -647,10 +663,16 @@ impl Machine {
         }
     }
 
+    /// Schedules a retry after an attempt has ended, unless the catalog no longer lists `peer`.
     fn back_off(&mut self, now: Instant, peer: PeerId, refusal: Option<Refusal>) {
         let Some(producer) = self.producers.get_mut(&peer) else {
             return;
         };
+        if !producer.named {
+            self.set_link(peer, None);
+            self.producers.remove(&peer);
+            return;
+        }
         producer.failures = match refusal {
             // A difference of types does not go away by asking soon.
             Some(Refusal::Unreadable(_)) => u32::MAX,
@@ -800,10 +822,7 @@ impl Machine {
             }
             _ => {}
         }
-        if !named {
-            self.set_link(peer, None);
-            self.producers.remove(&peer);
-        } else if failed {
+        if failed || !named {
             self.back_off(now, peer, None);
         } else {
             self.set_link(peer, Some(Link::Standby));
@@ -812,6 +831,17 @@ impl Machine {
 }
 
 impl Link {
+    /// Returns whether messages can still arrive on this link without a new request.
+    const fn may_deliver(&self) -> bool {
+        match self {
+            Self::Connecting(_)
+            | Self::Waiting(_)
+            | Self::Subscribed { .. }
+            | Self::Leaving { .. } => true,
+            Self::Standby | Self::BackingOff { .. } | Self::Unsuitable { .. } => false,
+        }
+    }
+
     const fn attempt(&self) -> Option<AttemptId> {
         match self {
             Self::Connecting(attempt)
@@ -846,10 +876,7 @@ impl smalti_base::Machine for Machine {
         match input {
             Input::CatalogChanged { named, gone, far } => {
                 gone.into_iter().for_each(|peer| self.gone(peer));
-                for peer in far {
-                    self.leave(peer);
-                    self.producers.remove(&peer);
-                }
+                far.into_iter().for_each(|peer| self.forget(peer));
                 named
                     .into_iter()
                     .for_each(|candidate| self.named(candidate));
@@ -998,12 +1025,9 @@ impl smalti_base::Machine for Machine {
             "memory is bounded"
         );
         assert!(
-            self.producers.values().all(|producer| producer.named
-                || matches!(
-                    producer.link,
-                    Some(Link::Subscribed { .. } | Link::Leaving { .. })
-                )),
-            "of who is not named there is nothing but a subscription"
+            (self.producers.values())
+                .all(|it| it.named || it.link.as_ref().is_some_and(Link::may_deliver)),
+            "an unlisted producer is retained only while it can deliver messages"
         );
         assert!(
             links()

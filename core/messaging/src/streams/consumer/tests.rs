@@ -131,12 +131,8 @@ fn producers_are_subscribed_to_as_they_are_named_and_forgotten_as_they_end() {
         handle(&mut machine, now, subscribed(0, LIFE, 5)),
         [Output::Event(Event::Subscribed { peer: peer(1) })]
     );
-    assert_eq!(
-        named(&mut machine, now, &[]),
-        [Output::Unsubscribe(AttemptId(1))]
-    );
-    // Late news of what was given up is not heard.
-    assert_eq!(handle(&mut machine, now, subscribed(1, LIFE, 0)), []);
+    assert_eq!(named(&mut machine, now, &[]), []);
+    assert_eq!(handle(&mut machine, now, lost(1, None)), []);
     // A producer that is subscribed to is given the time to send what it has, and then forgotten.
     assert_eq!(machine.producers().count(), 1);
     assert_eq!(
@@ -146,6 +142,75 @@ fn producers_are_subscribed_to_as_they_are_named_and_forgotten_as_they_end() {
     assert_eq!(
         (machine.producers().count(), machine.poll_timeout()),
         (0, None)
+    );
+}
+
+/// The catalog update that removes two producers overtakes their replies.
+fn pending_requests_survive_catalog_removal(config: Config) {
+    let mut machine = Machine::new(config, ChaCha8Rng::seed_from_u64(7));
+    let now = Instant::ZERO;
+    named(&mut machine, now, &[candidate(1), candidate(2)]);
+    let waiting = Input::Waiting {
+        attempt: AttemptId(1),
+        max: 1,
+    };
+    handle(&mut machine, now, waiting);
+    assert_eq!(named(&mut machine, now, &[]), []);
+    for (attempt, n) in [(0, 1), (1, 2)] {
+        assert_eq!(
+            handle(&mut machine, now, subscribed(attempt, LIFE, 0)),
+            [told_subscribed(n)]
+        );
+        assert_eq!(
+            handle(&mut machine, now, lost(attempt, span(LIFE, 0, 1))),
+            [unsubscribed(n)]
+        );
+    }
+    assert!(machine.producers.is_empty());
+    assert_eq!(machine.poll_timeout(), None);
+}
+
+#[test]
+fn a_reply_that_arrives_after_the_catalog_removal_starts_the_subscription() {
+    pending_requests_survive_catalog_removal(Config::default());
+}
+
+#[test]
+fn a_failed_request_to_an_unlisted_producer_is_not_retried() {
+    let attempt = AttemptId(0);
+    let refusal = Refusal::ShuttingDown;
+    let difference = difference();
+    for failure in [
+        lost(0, None),
+        Input::Refused { attempt, refusal },
+        Input::Unreadable {
+            attempt,
+            difference,
+        },
+    ] {
+        let mut machine = machine();
+        named(&mut machine, Instant::ZERO, &[candidate(1)]);
+        named(&mut machine, Instant::ZERO, &[]);
+        handle(&mut machine, Instant::ZERO, failure);
+        assert!(machine.producers.is_empty());
+        assert_eq!(machine.poll_timeout(), None);
+    }
+}
+
+#[test]
+fn a_pending_request_to_an_unlisted_producer_does_not_delay_its_replacement() {
+    let mut machine = choosy(1);
+    let now = Instant::ZERO;
+    named(&mut machine, now, &[at_cost(1, 10), at_cost(2, 20)]);
+    assert_eq!(
+        named(&mut machine, now, &[at_cost(2, 20)]),
+        [subscribe(1, 2)]
+    );
+    handle(&mut machine, now, subscribed(1, LIFE, 0));
+    // The closing producer delivers its last messages without displacing the replacement.
+    assert_eq!(
+        handle(&mut machine, now, subscribed(0, LIFE, 0)),
+        [told_subscribed(1)]
     );
 }
 
@@ -279,10 +344,16 @@ fn what_was_received_is_not_asked_for_again(config: Config) {
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::Mutant;
-    let noticed_by: [(Mutant, fn(Config)); 1] = [(
-        Mutant::ReceivedAskedForAgain,
-        what_was_received_is_not_asked_for_again,
-    )];
+    let noticed_by: [(Mutant, fn(Config)); 2] = [
+        (
+            Mutant::ReceivedAskedForAgain,
+            what_was_received_is_not_asked_for_again,
+        ),
+        (
+            Mutant::PendingSubscriptionCancelled,
+            pending_requests_survive_catalog_removal,
+        ),
+    ];
     smalti_base::assert_noticed(&noticed_by, |mutant| Config {
         mutant: Some(mutant),
         ..Config::default()

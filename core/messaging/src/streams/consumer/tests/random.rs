@@ -54,7 +54,9 @@ proptest! {
         let mut wanted: BTreeSet<PeerId> = BTreeSet::new();
         let mut unwanted: BTreeSet<PeerId> = BTreeSet::new();
         let mut told: BTreeSet<PeerId> = BTreeSet::new();
+        let mut unreadable: BTreeSet<AttemptId> = BTreeSet::new();
         for step in steps {
+            let is_catalog_change = matches!(step, Step::Named(_));
             let pick = |n: usize| open.keys().nth(n % open.len().max(1)).copied();
             let mut ended = None;
             match step {
@@ -121,6 +123,7 @@ proptest! {
                         machine.handle(now, if is_readable {
                             Input::Differs { attempt, difference }
                         } else {
+                            unreadable.insert(attempt);
                             Input::Unreadable { attempt, difference }
                         });
                     }
@@ -152,7 +155,12 @@ proptest! {
                         prop_assert!(open.insert(attempt, peer).is_none());
                     }
                     Output::Unsubscribe(attempt) => {
-                        prop_assert!(open.remove(&attempt).is_some());
+                        let peer = open.remove(&attempt);
+                        prop_assert!(peer.is_some());
+                        // Removal from the catalog alone never cancels an attempt that can deliver.
+                        prop_assert!(!is_catalog_change
+                            || unreadable.contains(&attempt)
+                            || peer.is_some_and(|peer| unwanted.contains(&peer)));
                     }
                     Output::Event(Event::Subscribed { peer }) => {
                         prop_assert!(told.insert(peer));
@@ -173,8 +181,7 @@ proptest! {
                     ) => {}
                 }
             }
-            prop_assert!(open.values().all(|peer| !unwanted.contains(peer)
-                && (wanted.contains(peer) || told.contains(peer))));
+            prop_assert!(open.values().all(|peer| !unwanted.contains(peer)));
             prop_assert!(told.iter().all(|peer| open.values().any(|of| of == peer)));
             // Nobody who is wanted is forgotten: each is asked, subscribed, or waited for.
             prop_assert_eq!(
