@@ -50,8 +50,13 @@ impl Application {
         }
     }
 
-    pub(super) fn producers(&self) -> usize {
-        self.board.setup.producers
+    /// Runs the producer or the consumer of `host`.
+    pub(super) async fn run(self, host: usize, network: Network) -> AppResult {
+        if host < self.board.setup.producers {
+            self.produce(network).await
+        } else {
+            self.consume(network).await
+        }
     }
 
     fn draw(&self, (least, most): (Duration, Duration)) -> Duration {
@@ -59,7 +64,7 @@ impl Application {
     }
 
     /// Produces for a while, again and again.
-    pub(super) async fn produce(self, network: Network) -> AppResult {
+    async fn produce(self, network: Network) -> AppResult {
         let node = *network.discovery().me().incarnation();
         let mut phase = self.board.phase();
         for turn in 0.. {
@@ -133,7 +138,7 @@ impl Application {
     }
 
     /// Consumes for a while, again and again.
-    pub(super) async fn consume(self, network: Network) -> AppResult {
+    async fn consume(self, network: Network) -> AppResult {
         let mut phase = self.board.phase();
         loop {
             let ends = Instant::now() + self.draw(STAYS);

@@ -1,9 +1,11 @@
 //! `streams-chaos`: producers and consumers come and go, stall, wait for places and choose among each other, while
-//! everything else goes wrong too.
+//! everything else goes wrong too. The last phase runs [short-lived](short_lived) producers and
+//! consumers.
 
 mod apps;
 mod board;
 mod edges;
+mod short_lived;
 
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use smalti_sim::{Control, Simulation};
 
 use self::apps::Application;
 use self::board::Board;
+use self::short_lived::ShortLived;
 use super::{Findings, HOSTS, draw_config, draw_faults, name, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
 
@@ -124,24 +127,32 @@ impl Scenario for StreamsChaos {
         let clears_links = options.full_depth;
         let findings = Findings::default();
         let board = Board::new(setup.clone(), findings.clone());
+        let short_lived = ShortLived::new(&setup, &streams, findings.clone());
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
             .faults(plan)
             .faults_until(TROUBLE)
-            .duration(TROUBLE + CALMS_DOWN + SETTLES_WITHIN + ARRIVES_WITHIN * 2);
+            .duration(
+                TROUBLE
+                    + CALMS_DOWN
+                    + SETTLES_WITHIN
+                    + ARRIVES_WITHIN * 2
+                    + short_lived::DURATION_MAX,
+            );
         for host in 0..hosts {
             let config = config.clone();
             let configure =
                 move |builder: smalti_core::NetworkBuilder| builder.with_discovery(config.clone());
             let name = name(host);
             let app = Application::new(&board, &streams, host);
+            let short_lived = short_lived.clone();
             simulation = simulation.service_with(&name, configure, move |network| {
-                let app = app.clone();
+                let (app, short_lived) = (app.clone(), short_lived.clone());
                 async move {
-                    if host < app.producers() {
-                        app.produce(network).await
-                    } else {
-                        app.consume(network).await
+                    tokio::select! {
+                        biased;
+                        () = short_lived.started() => short_lived.run(host, network).await,
+                        result = app.run(host, network.clone()) => result,
                     }
                 }
             });
@@ -149,7 +160,14 @@ impl Scenario for StreamsChaos {
         let noted = findings.clone();
         let simulation = simulation.script(move |control| {
             let (board, findings) = (board.clone(), noted.clone());
-            async move { findings.conclude(script(&control, &board, &findings, clears_links).await) }
+            let short_lived = short_lived.clone();
+            async move {
+                let phases = async {
+                    script(&control, &board, &findings, clears_links).await?;
+                    short_lived.script(&control).await
+                };
+                findings.conclude(phases.await);
+            }
         });
         observe(simulation, drawn, &findings, options)
     }
