@@ -11,7 +11,7 @@ mod hostile;
 
 use group::{Group, Setup};
 use smalti_base::time::Duration;
-use smalti_consensus::testing::{Rules, without_decider};
+use smalti_consensus::testing::{Packet, Rules, without_decider};
 use smalti_consensus::{
     Config, CreationRule, Input, LeadershipPreference, StorageClass, Surroundings,
 };
@@ -132,7 +132,7 @@ mod acts {
 fn act(group: &mut Group, script: &mut Script<'_>) {
     let is_honest = group.setup.rules.is_honest;
     let act = script.below(if is_honest { acts::HONEST } else { acts::ALL });
-    let node = script.below(group.nodes.len());
+    let node = script.below(group.size());
     match act as u8 {
         acts::RUN => {
             for _ in 0..=script.below(STEPS_MAX) {
@@ -143,52 +143,57 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
             group.go_on();
         }
         acts::DELIVER => {
-            if let Some(parcel) = pick(group, script) {
-                group.deliver(parcel);
+            if let Some(packet) = pick(group, script) {
+                group.deliver(packet);
             }
         }
         acts::DROP => drop(pick(group, script)),
         acts::TWICE => {
-            if let Some(parcel) = pick(group, script) {
-                group.post(parcel.clone());
-                group.deliver(parcel);
+            if let Some(packet) = pick(group, script) {
+                group::post(packet.clone(), &mut group.cluster.wire);
+                group.deliver(packet);
             }
         }
-        acts::COMPLETE => group.complete(node, 1 + script.below(4)),
-        acts::FAIL => group.fail(node, script.below(4)),
+        acts::COMPLETE => group.cluster.sync(node, 1 + script.below(4)),
+        acts::FAIL => {
+            let kept = script.below(4);
+            if group.is_writing(node) {
+                group.cluster.fail_disk(node, kept);
+            }
+        }
         acts::CRASH => group.crash(node, script.below(4)),
         acts::START => {
             group.start(node);
-            for other in 0..group.nodes.len() {
+            for other in 0..group.size() {
                 group.unbond(other, node);
                 group.bond(other, node);
                 group.bond(node, other);
             }
         }
         acts::BOND => {
-            let other = script.below(group.nodes.len());
+            let other = script.below(group.size());
             group.bond(node, other);
             if script.below(4) != 0 {
                 group.bond(other, node);
             }
         }
         acts::UNBOND => {
-            let other = script.below(group.nodes.len());
+            let other = script.below(group.size());
             group.unbond(node, other);
             if script.below(4) != 0 {
                 group.unbond(other, node);
             }
         }
         acts::CUT => {
-            for other in 0..group.nodes.len() {
+            for other in 0..group.size() {
                 group.unbond(node, other);
                 group.unbond(other, node);
             }
         }
-        acts::WAIT => group.wait(WAITS[script.below(WAITS.len())]),
+        acts::WAIT => group.cluster.now += WAITS[script.below(WAITS.len())],
         acts::FIRE => {
-            if let Some((at, _)) = group.due() {
-                group.now = group.now.max(at);
+            if let Some((at, _)) = group.cluster.deadlines().min() {
+                group.cluster.now = group.cluster.now.max(at);
             }
             group.fire(node);
         }
@@ -200,14 +205,14 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
         acts::EXECUTE_MANY => group.execute_many(node, 1 + script.below(16)),
         acts::READ => group.read(node),
         acts::GIVE_UP => group.give_up(node, script.below(8)),
-        acts::TRANSFER => group.handle(node, Input::TransferLeadership),
-        acts::LEAVE => group.leave(node),
+        acts::TRANSFER => group.cluster.input(node, Input::TransferLeadership),
+        acts::LEAVE => group.cluster.input(node, Input::Leave),
         acts::SURROUND => {
             let surroundings = Surroundings {
                 is_created: script.below(2) == 0,
                 incomplete: script.below(2) == 0,
             };
-            group.handle(node, Input::Surroundings(surroundings));
+            group.cluster.input(node, Input::Surroundings(surroundings));
         }
         hostile => lie(group, hostile, node, script),
     }
@@ -217,20 +222,20 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
 fn lie(group: &mut Group, act: u8, node: usize, script: &mut Script<'_>) {
     match act {
         acts::LIE | acts::DECODE => {
-            let from = script.below(group.nodes.len());
+            let from = script.below(group.size());
             let said = if act == acts::LIE {
                 hostile::message(group, from, node, script)
             } else {
                 hostile::decoded(group, from, node, script)
             };
-            if let Some(parcel) = said {
-                group.deliver(parcel);
+            if let Some(packet) = said {
+                group.deliver(packet);
             }
         }
         acts::MUTATE => {
-            let parcel = pick(group, script);
-            if let Some(parcel) = parcel.and_then(|it| hostile::mutated(&it, script)) {
-                group.deliver(parcel);
+            let packet = pick(group, script);
+            if let Some(packet) = packet.and_then(|it| hostile::mutated(&it, script)) {
+                group.deliver(packet);
             }
         }
         acts::ANSWER => {
@@ -242,9 +247,13 @@ fn lie(group: &mut Group, act: u8, node: usize, script: &mut Script<'_>) {
         }
         _ => {
             for _ in 0..=script.below(STEPS_MAX / 4) {
-                let is_asked = group.wire.front().is_some_and(|parcel| parcel.to == node);
+                let is_asked = group
+                    .cluster
+                    .wire
+                    .front()
+                    .is_some_and(|packet| packet.to == node);
                 let asked = if is_asked {
-                    group.wire.pop_front()
+                    group.cluster.wire.pop_front()
                 } else {
                     None
                 };
@@ -260,10 +269,10 @@ fn lie(group: &mut Group, act: u8, node: usize, script: &mut Script<'_>) {
 }
 
 /// Takes a message from the wire.
-fn pick(group: &mut Group, script: &mut Script<'_>) -> Option<group::Parcel> {
+fn pick(group: &mut Group, script: &mut Script<'_>) -> Option<Packet> {
     let at = usize::from(script.byte());
-    let count = group.wire.len();
-    group.wire.remove(at.checked_rem(count)?)
+    let count = group.cluster.wire.len();
+    group.cluster.wire.remove(at.checked_rem(count)?)
 }
 
 /// Scripts that found groups of each kind, and bring about most of what may go wrong.

@@ -10,6 +10,8 @@ mod machine;
 mod mutants;
 pub mod rtt;
 pub mod schema;
+#[cfg(feature = "testing")]
+pub mod testing;
 pub mod time;
 pub mod wire;
 

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::Duration;
 use smalti_base::wire::{decode, encode};
+use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Batch, Certificate, Charter, Commands, CommandsBuilder,
     Configuration, CreationRule, Entry, Envelope, Generation, Hello, Index, Inquiry, Kept,
@@ -13,7 +14,7 @@ use smalti_consensus::{
     StorageClass, Term, Terms, Vote, VoteRequest, Weight,
 };
 
-use super::group::{Group, Parcel, peer};
+use super::group::Group;
 use crate::script::Script;
 
 /// Entries of one message.
@@ -35,17 +36,17 @@ pub(super) fn message(
     from: usize,
     to: usize,
     script: &mut Script<'_>,
-) -> Option<Parcel> {
+) -> Option<Packet> {
     let mut liar = Liar::new(group, from, to, script)?;
     let message = liar.message();
-    Some(liar.parcel(to, message))
+    Some(liar.packet(to, message))
 }
 
 /// An answer to a message, of whoever was to get it.
-pub(super) fn answer(group: &Group, asked: &Parcel, script: &mut Script<'_>) -> Option<Parcel> {
+pub(super) fn answer(group: &Group, asked: &Packet, script: &mut Script<'_>) -> Option<Packet> {
     let mut liar = Liar::new(group, asked.to, asked.from, script)?;
     let message = liar.answer(&asked.envelope.message)?;
-    Some(liar.parcel(asked.from, message))
+    Some(liar.packet(asked.from, message))
 }
 
 /// What the script's bytes decode to: a whole envelope, or a message in an envelope of `from`.
@@ -54,21 +55,21 @@ pub(super) fn decoded(
     from: usize,
     to: usize,
     script: &mut Script<'_>,
-) -> Option<Parcel> {
+) -> Option<Packet> {
     let is_whole = script.below(2) == 0;
     let len = script.below(DECODED_MAX);
     let bytes = script.take(len);
     if is_whole {
         let envelope = decode(bytes).ok()?;
-        return Some(Parcel { from, to, envelope });
+        return Some(Packet { from, to, envelope });
     }
     let message = decode(bytes).ok()?;
-    Some(Liar::new(group, from, to, script)?.parcel(to, message))
+    Some(Liar::new(group, from, to, script)?.packet(to, message))
 }
 
 /// The message with some of its bytes changed, where that is one.
-pub(super) fn mutated(parcel: &Parcel, script: &mut Script<'_>) -> Option<Parcel> {
-    let mut bytes = encode(&parcel.envelope).expect("it was made of what can be encoded");
+pub(super) fn mutated(packet: &Packet, script: &mut Script<'_>) -> Option<Packet> {
+    let mut bytes = encode(&packet.envelope).expect("it was made of what can be encoded");
     for _ in 0..=script.below(3) {
         // Names and the like come first and make up most of it: what is said comes last.
         let back = 1 + usize::from(script.byte());
@@ -76,16 +77,16 @@ pub(super) fn mutated(parcel: &Parcel, script: &mut Script<'_>) -> Option<Parcel
         bytes[at] ^= script.byte();
     }
     let envelope: Envelope = decode(&bytes).ok()?;
-    Some(Parcel {
+    Some(Packet {
         envelope,
-        from: parcel.from,
-        to: parcel.to,
+        from: packet.from,
+        to: packet.to,
     })
 }
 
 impl<'a, 's, 'i> Liar<'a, 's, 'i> {
     fn new(group: &'a Group, from: usize, to: usize, script: &'s mut Script<'i>) -> Option<Self> {
-        let status = group.nodes[to].machine.as_ref()?.status();
+        let status = group.cluster.machine(to)?.status();
         Some(Self {
             group,
             from,
@@ -100,7 +101,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
 
     /// That a message was passed on, or is to be.
     fn relay(&mut self) -> Relay {
-        let other = peer(self.script.below(self.group.nodes.len() + 1));
+        let other = peer(self.script.below(self.group.size() + 1));
         match self.script.below(4) {
             0 => Relay::ToLeader,
             1 => Relay::To(other),
@@ -109,9 +110,16 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
     }
 
     /// An envelope that its addressee takes, most of the time.
-    fn parcel(&mut self, to: usize, message: Message) -> Parcel {
+    fn packet(&mut self, to: usize, message: Message) -> Packet {
         let unknown = (Incarnation::from_bytes([0; 16]), Run::default(), None);
-        let (mut from, mut run, theirs) = self.group.nodes[self.from].header.unwrap_or(unknown);
+        let (mut from, mut run, theirs) = self
+            .group
+            .cluster
+            .hooks
+            .headers
+            .get(&self.from)
+            .copied()
+            .unwrap_or(unknown);
         let (mut generation, mut relay) = (self.status.generation, None);
         match self.script.below(16) {
             0 => from = Incarnation::from_bytes([self.script.byte(); 16]),
@@ -130,7 +138,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             relay,
             message,
         };
-        Parcel {
+        Packet {
             from: self.from,
             to,
             envelope,
@@ -169,7 +177,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             return self.status.last;
         }
         let index = self.index();
-        let kept = self.group.nodes[self.from].machine.as_ref();
+        let kept = self.group.cluster.machine(self.from);
         let entry = kept.and_then(|machine| machine.entry(index));
         match entry {
             Some(entry) if self.chance(2) => entry.position(),
@@ -188,8 +196,8 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         if self.chance(4) {
             return self.status.me;
         }
-        let node = self.script.below(self.group.nodes.len());
-        let header = self.group.nodes[node].header;
+        let node = self.script.below(self.group.size());
+        let header = self.group.cluster.hooks.headers.get(&node).copied();
         let incarnation = match header {
             Some((incarnation, ..)) if !self.chance(4) => incarnation,
             _ => Incarnation::from_bytes([self.script.byte(); 16]),
@@ -302,8 +310,8 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
 
     fn payload(&mut self, index: Index) -> Payload {
         if index == Index(1) && !self.chance(4) {
-            let creation = self.group.nodes.iter().find_map(|node| {
-                let entry = node.machine.as_ref()?.entry(index)?;
+            let creation = (0..self.group.size()).find_map(|node| {
+                let entry = self.group.cluster.machine(node)?.entry(index)?;
                 Some(entry.payload.clone())
             });
             if let Some(creation) = creation {
@@ -520,8 +528,13 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             SessionId(Index(1)),
             Owner {
                 member: self.status.me,
-                run: self.group.nodes[self.from]
-                    .header
+                run: self
+                    .group
+                    .cluster
+                    .hooks
+                    .headers
+                    .get(&self.from)
+                    .copied()
                     .map_or(Run::default(), |header| header.1),
             },
             Sequence(edge),

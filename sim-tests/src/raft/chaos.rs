@@ -265,7 +265,7 @@ fn recovers(
         .stream("history")
         .next_u64()
         .is_multiple_of(THOROUGHLY_EVERY);
-    let (ledger, successors) = (&environment.ledger, &environment.successors);
+    let (ledger, successors) = (&environment.harness.ledger, &environment.successors);
     successors.note_losses(ledger, &mut environment.coverage);
     history::check(&environment.clients, ledger, successors, thoroughly)
 }

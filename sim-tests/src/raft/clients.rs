@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::PeerId;
-use smalti_consensus::testing::{Command, CommandId, Floor, Ledger, Operation, value_of};
+use smalti_consensus::testing::{Command, CommandId, Harness, Operation, value_of};
 use smalti_consensus::{
     CallId, CommandsBuilder, Generation, Index, Input, Outcome, ReadError, ReadId, Version,
 };
@@ -81,8 +79,6 @@ pub(super) struct Read {
     pub(super) called: SimTime,
     /// Whether the node led when it was asked.
     led: bool,
-    /// What was known by then.
-    floor: Floor,
     /// What it showed.
     pub(super) shown: Option<Shown>,
 }
@@ -120,8 +116,6 @@ pub(super) struct Clients {
     /// The operations that take place, where not all do.
     allowed: Option<BTreeSet<OperationId>>,
     pub(super) done: Vec<OperationId>,
-    /// The peers that operators have just taken for gone.
-    pub(super) removed: Vec<PeerId>,
     operations: u64,
     values: u64,
     until: SimTime,
@@ -151,7 +145,6 @@ impl Clients {
             reads: Vec::new(),
             allowed,
             done: Vec::new(),
-            removed: Vec::new(),
             operations: 0,
             values: 0,
             until,
@@ -180,7 +173,7 @@ impl Clients {
         &mut self,
         node: NodeIndex,
         leads: bool,
-        ledger: &Ledger,
+        harness: &mut Harness,
         ctx: &mut Ctx,
     ) -> Option<SimTime> {
         if self.operations >= self.workload.operations_max || ctx.now() >= self.until {
@@ -203,48 +196,43 @@ impl Clients {
         if takes_place && ctx.is_up(node) {
             self.done.push(id);
             let of_client = std::mem::replace(&mut client.rng, own);
-            self.operate(node, leads, ledger, ctx);
+            self.operate(node, leads, harness, ctx);
             self.clients[node.0 as usize].rng = of_client;
         }
         Some(ctx.now() + next)
     }
 
     /// Has a node, which is up, ask for something.
-    fn operate(&mut self, node: NodeIndex, leads: bool, ledger: &Ledger, ctx: &mut Ctx) {
+    fn operate(&mut self, node: NodeIndex, leads: bool, harness: &mut Harness, ctx: &mut Ctx) {
         let (workload, nodes) = (self.workload, self.clients.len() as u32);
         let client = &mut self.clients[node.0 as usize];
         if chance(&mut client.rng, workload.give_up_ppm) && !client.open.is_empty() {
             let place = below(&mut client.rng, client.open.len() as u64) as usize;
             let call = client.open[place];
             self.calls[call.0 as usize].given_up = true;
-            ctx.deliver(node, Input::GiveUp(call));
+            submit(node, Input::GiveUp(call), harness, ctx);
         }
         if chance(&mut client.rng, workload.transfer_ppm) && leads {
             // An operator may take one for dead that is merely silent.
             let (is_removal, wanted) = (client.acts.is_multiple_of(2), client.acts / 2);
             let wanted = NodeIndex(wanted % nodes);
-            ctx.deliver(
-                node,
-                match is_removal {
-                    true => {
-                        self.removed.push(peer(wanted));
-                        Input::Remove(peer(wanted))
-                    }
-                    false => Input::TransferLeadership,
-                },
-            );
+            let input = match is_removal {
+                true => Input::Remove(peer(wanted)),
+                false => Input::TransferLeadership,
+            };
+            submit(node, input, harness, ctx);
         }
         let is_read = chance(&mut client.rng, workload.reads_ppm);
         let key = below(&mut client.rng, u64::from(workload.keys)) as u8;
         if client.open.len() + client.open_reads < workload.open_max {
             if is_read {
                 self.operations += 1;
-                self.read(node, key, leads, ledger, ctx);
+                self.read(node, key, leads, harness, ctx);
             } else if chance(&mut client.rng, workload.many_ppm) {
-                self.write_many(node, ctx);
+                self.write_many(node, harness, ctx);
             } else {
                 self.operations += 1;
-                self.write(node, key, ctx);
+                self.write(node, key, harness, ctx);
             }
         }
     }
@@ -255,7 +243,7 @@ impl Clients {
         node: NodeIndex,
         key: u8,
         led: bool,
-        ledger: &Ledger,
+        harness: &mut Harness,
         ctx: &mut Ctx,
     ) {
         let client = &mut self.clients[node.0 as usize];
@@ -266,21 +254,26 @@ impl Clients {
             key,
             called: ctx.now(),
             led,
-            floor: ledger.floor(),
             shown: None,
         });
-        ctx.deliver(node, Input::Read(id));
+        submit(node, Input::Read(id), harness, ctx);
     }
 
     /// Sends a command of `node`, on a register drawn or given.
-    pub(super) fn write(&mut self, node: NodeIndex, key: u8, ctx: &mut Ctx) -> CallId {
+    pub(super) fn write(
+        &mut self,
+        node: NodeIndex,
+        key: u8,
+        harness: &mut Harness,
+        ctx: &mut Ctx,
+    ) -> CallId {
         let (call, command) = self.call(node, key, ctx.now());
-        ctx.deliver(node, Input::Execute(call, command.encode()));
+        submit(node, Input::Execute(call, command.encode()), harness, ctx);
         call
     }
 
     /// Sends several commands of `node` at once, each on a register drawn, as many as it may still have.
-    fn write_many(&mut self, node: NodeIndex, ctx: &mut Ctx) {
+    fn write_many(&mut self, node: NodeIndex, harness: &mut Harness, ctx: &mut Ctx) {
         let left = self.workload.operations_max - self.operations;
         let count = 1 + below(&mut self.clients[node.0 as usize].rng, left.min(MANY_MAX));
         self.operations += count;
@@ -292,7 +285,12 @@ impl Clients {
             let (_, command) = self.call(node, key, ctx.now());
             commands.push(&command.encode());
         }
-        ctx.deliver(node, Input::ExecuteMany(first, commands.take()));
+        submit(
+            node,
+            Input::ExecuteMany(first, commands.take()),
+            harness,
+            ctx,
+        );
     }
 
     /// Draws a command of `node` on a register.
@@ -335,11 +333,7 @@ impl Clients {
         coverage: &mut Coverage,
     ) {
         let client = &mut self.clients[node.0 as usize];
-        let place = client.open.iter().position(|open| *open == id);
-        let Some(place) = place else {
-            panic!("{node} completes {id:?}, which is not open there: {outcome:?}");
-        };
-        client.open.remove(place);
+        client.open.retain(|open| *open != id);
         let call = &mut self.calls[id.0 as usize];
         call.end = match outcome {
             Outcome::Applied(version, outputs) => {
@@ -377,12 +371,6 @@ impl Clients {
         };
     }
 
-    /// What was known when a read was asked for that is open.
-    pub(super) fn floor_of(&self, node: NodeIndex, id: ReadId) -> &Floor {
-        let client = &self.clients[node.0 as usize];
-        &self.reads[client.reads[id.0 as usize]].floor
-    }
-
     /// A read shows `value`, as of `version`.
     pub(super) fn read_ready(
         &mut self,
@@ -395,7 +383,6 @@ impl Clients {
     ) {
         let client = &mut self.clients[node.0 as usize];
         let read = &mut self.reads[client.reads[id.0 as usize]];
-        assert!(read.shown.is_none(), "{id:?} is answered twice");
         if read.led && !leads {
             coverage.reach(rare::READ_AFTER_LEADING);
         }
@@ -412,21 +399,14 @@ impl Clients {
     pub(super) fn read_failed(
         &mut self,
         node: NodeIndex,
-        id: ReadId,
         error: ReadError,
         coverage: &mut Coverage,
     ) {
         let client = &mut self.clients[node.0 as usize];
-        assert!(client.open_reads > 0, "{id:?} is answered twice");
         client.open_reads -= 1;
         if error == ReadError::TimedOut {
             coverage.reach(rare::READ_FAILED);
         }
-    }
-
-    /// The command of a call, as the group was given it.
-    pub(super) fn command_of(&self, call: CallId) -> Bytes {
-        self.calls[call.0 as usize].command.encode()
     }
 
     /// Whether something that `node` has asked for has not ended.
@@ -441,4 +421,10 @@ impl Clients {
             ctx.schedule(at, Scheduled::Client(NodeIndex(node)));
         }
     }
+}
+
+/// Delivers a request of an application or an operator, and records it in the harness.
+pub(super) fn submit(node: NodeIndex, input: Input, harness: &mut Harness, ctx: &mut Ctx) {
+    harness.input(&peer(node), &input);
+    ctx.deliver(node, input);
 }

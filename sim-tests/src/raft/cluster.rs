@@ -3,14 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
+use rand_chacha::ChaCha8Rng;
 use smalti_base::id::GroupId;
 use smalti_base::unique_id;
-use smalti_consensus::group::{GroupMachine, Reply};
-use smalti_consensus::testing::{Expected, Ledger, Registers, Rules, Seen};
+use smalti_consensus::group::Reply;
+use smalti_consensus::testing::{
+    Boot, Disk, Expected, Harness, Members, Node, Registers, Rules, Seen,
+};
 use smalti_consensus::{
-    CallId, Config, CreationRule, Discarded, Envelope, Event, Generation, Identity, Input,
-    LeadershipPreference, Member, Message, Outcome, Output, ReadError, Rejection, Relay,
-    StopReason, StorageClass, StorageError, Surroundings, Vote,
+    Config, Discarded, Envelope, Event, Generation, Input, LeadershipPreference, Member, Message,
+    Outcome, Output, Relay, StopReason, StorageError, Surroundings, Vote,
 };
 use smalti_sim::bare::{Context, Environment, World};
 use smalti_sim::faults::Fault;
@@ -18,14 +21,13 @@ use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};
 
-use super::clients::{Call, Clients, End, Workload};
-use super::disk::{Disk, Progress};
+use super::clients::{Call, Clients, End, Workload, submit};
+use super::disk::Device;
 use super::driven::Driven;
-use super::formers::Formers;
 use super::network::{BondRules, Bonding, Network, Parcel};
 use super::recoveries::{self, Successors, Words};
 use super::rollbacks::Stores;
-use super::watch::{Watch, Watched};
+use super::watch::Watch;
 use super::{digests, peers, rare, settings};
 use crate::Coverage;
 
@@ -89,43 +91,36 @@ pub(super) struct Setup {
 pub(super) struct Cluster {
     pub(super) setup: Setup,
     network: Network,
-    pub(super) disks: Vec<Disk>,
+    pub(super) devices: Vec<Device>,
     pub(super) watches: Vec<Watch>,
     pub(super) clients: Clients,
-    pub(super) ledger: Ledger,
+    pub(super) harness: Harness,
     pub(super) successors: Successors,
     pub(super) coverage: Coverage,
     surroundings: Vec<Surroundings>,
     /// The members that have given a word on a recovery, and which.
-    words: Words,
+    pub(super) words: Words,
     pub(super) stores: Stores,
-    /// What nodes answer that have left.
-    pub(super) formers: Formers,
+    /// Generates the incarnations with which departed members respond.
+    pub(super) formers_rng: ChaCha8Rng,
     /// Calls that have ended in a step in which the node crashed.
-    unchecked: Vec<(CallId, Outcome)>,
+    unchecked: Vec<(Bytes, Outcome)>,
 }
 
 impl Cluster {
     pub(super) fn new(streams: &Streams, setup: Setup) -> Self {
         let nodes = setup.nodes;
-        // With more than half of all members that there will ever be, and none that forgets what it has
-        // accepted, two generations never both acknowledge.
-        let expects_majority = match setup.config.creation {
-            CreationRule::Decider | CreationRule::MayLoseWrites => false,
-            CreationRule::Expect(expected) => 2 * expected > nodes,
-        };
-        let expected = Expected {
-            is_one: expects_majority && setup.config.storage == StorageClass::Durable,
-            is_canonical: setup.is_canonical,
-        };
-        let disk = |node| {
-            let rng = streams.stream(&format!("disk of node {node}"));
-            Disk::new(setup.config.storage, setup.disk, rng)
-        };
+        let expected = Expected::new(&setup.config, nodes as usize, setup.is_canonical);
+        let mut harness = Harness::new(expected, Members::Compatible);
+        for node in (0..nodes).map(NodeIndex) {
+            harness.add(peers::peer(node));
+        }
+        let device =
+            |node| Device::new(setup.disk, streams.stream(&format!("disk of node {node}")));
         Self {
             network: Network::new(nodes, setup.bonds, streams.stream("bonds")),
-            disks: (0..nodes).map(disk).collect(),
-            watches: (0..nodes).map(|_| Watch::new(0)).collect(),
+            devices: (0..nodes).map(device).collect(),
+            watches: vec![Watch::default(); nodes as usize],
             clients: Clients::new(
                 streams,
                 nodes,
@@ -133,13 +128,13 @@ impl Cluster {
                 setup.operations.clone(),
                 setup.until,
             ),
-            ledger: Ledger::new(expected),
+            harness,
             successors: Successors::default(),
             coverage: Coverage::default(),
             surroundings: vec![Surroundings::default(); nodes as usize],
             words: Words::default(),
             stores: Stores::default(),
-            formers: Formers::new(nodes, streams.stream("formers")),
+            formers_rng: streams.stream("formers"),
             unchecked: Vec::new(),
             setup,
         }
@@ -155,46 +150,52 @@ impl Cluster {
         &self.setup.config
     }
 
+    /// Returns the disk and the last status of a node.
+    pub(super) fn node(&self, node: NodeIndex) -> &Node {
+        self.harness.node(&peers::peer(node))
+    }
+
     /// Nodes that were told to leave.
     pub(super) fn is_leaving(&self, node: NodeIndex) -> bool {
-        self.ledger.is_leaving(&peers::peer(node))
+        self.harness.ledger.is_leaving(&peers::peer(node))
     }
 
     /// Nodes that are up, and whose machines have not stopped.
     pub(super) fn live<T>(&self, ctx: &Context<Input, T>) -> Vec<NodeIndex> {
         let nodes = (0..self.setup.nodes).map(NodeIndex);
-        let live = nodes.filter(|node| ctx.is_up(*node) && !self.watches[node.0 as usize].stopped);
+        let live = nodes.filter(|node| ctx.is_up(*node) && !self.node(*node).is_stopped());
         live.collect()
     }
 
     /// What can only be said once the run is over; the generations that `went_on` have had time to apply all
     /// that they had committed.
     pub(super) fn close(&mut self, went_on: &BTreeSet<Generation>) {
-        for (call, outcome) in std::mem::take(&mut self.unchecked) {
-            let command = self.clients.command_of(call);
+        for (command, outcome) in std::mem::take(&mut self.unchecked) {
             // A member that crashed may have been the only one that had applied it, in a generation that has ended.
             if let Outcome::Applied(version, _) = &outcome {
-                let agreed = self.ledger.find(&version.generation);
+                let agreed = self.harness.ledger.find(&version.generation);
                 let is_seen = agreed.is_some_and(|it| it.effects().contains_key(&command));
                 if !is_seen && !went_on.contains(&version.generation) {
                     continue;
                 }
             }
-            self.ledger.ended(&Seen::default(), &command, &outcome);
+            self.harness
+                .ledger
+                .ended(&Seen::default(), &command, &outcome);
         }
-        let mut generations = self.ledger.generations();
+        let mut generations = self.harness.ledger.generations();
         let all_went_on = generations.all(|agreed| went_on.contains(&agreed.generation));
         let is_done = |call: &&Call| all_went_on && matches!(call.end, End::OutputLost(_));
         for call in self.clients.calls.iter().filter(is_done) {
             let command = call.command.encode();
-            let mut generations = self.ledger.generations();
+            let mut generations = self.harness.ledger.generations();
             assert!(
                 generations.any(|agreed| agreed.effects().contains_key(&command)),
                 "{call:?} was acknowledged, and nobody has applied it"
             );
         }
-        self.ledger.close();
-        for agreed in self.ledger.generations() {
+        self.harness.ledger.close();
+        for agreed in self.harness.ledger.generations() {
             for (rare, times) in [
                 (rare::RESENT, agreed.resent()),
                 (rare::SEALED_IN_VAIN, agreed.merging.void_seals()),
@@ -204,7 +205,7 @@ impl Cluster {
                 self.coverage.reach_times(rare, times);
             }
         }
-        if self.ledger.generations().count() > 1 {
+        if self.harness.ledger.generations().count() > 1 {
             self.coverage.reach(rare::CREATED_AGAIN);
         }
     }
@@ -224,12 +225,16 @@ impl Cluster {
     }
 
     fn look_at_bonds(&mut self, ctx: &mut Ctx) {
-        let (watches, formers) = (&self.watches, &self.formers);
-        let goes_on = |node: NodeIndex| !watches[node.0 as usize].stopped;
+        let host = |node| self.harness.node(&peers::peer(node));
+        let goes_on = |node| !host(node).is_stopped();
+        // A member also requests a bond with a departed member that it is looking for.
+        let seeks = |node: NodeIndex, other| {
+            let sought = &self.watches[node.0 as usize].sought;
+            host(other).former.is_some() && sought.contains(&peers::peer(other))
+        };
         let want = |first, second| {
-            (goes_on(first) && goes_on(second))
-                || (goes_on(first) && formers.are_sought(first, second))
-                || (goes_on(second) && formers.are_sought(second, first))
+            (goes_on(first) && (goes_on(second) || seeks(first, second)))
+                || (goes_on(second) && seeks(second, first))
         };
         self.network.look(want, ctx);
     }
@@ -242,8 +247,8 @@ impl Cluster {
                 continue;
             }
             let is_cut = ctx.faults().is_cut(other, node);
-            let watch = &self.watches[other.0 as usize];
-            if watch.generation.is_some() && !watch.left {
+            let host = self.node(other);
+            if host.seen.generation.is_some() && !host.has_left() {
                 around.is_created |= !is_cut || self.setup.told_of_creation;
             } else {
                 around.incomplete |= !self.network.is_bonded(node, other);
@@ -260,7 +265,8 @@ impl Cluster {
         let Parcel {
             from, to, envelope, ..
         } = parcel;
-        match self.formers.hear(to, &envelope) {
+        let former = self.node(to).former.as_ref();
+        match former.map(|former| former.hear(&envelope)) {
             None => ctx.deliver(to, Input::Message(peers::peer(from), envelope)),
             Some(Reply::Say(said)) => {
                 self.coverage.reach(rare::FORMER_ANSWERED);
@@ -271,19 +277,22 @@ impl Cluster {
         }
     }
 
-    fn disk_progress(&mut self, node: NodeIndex, progress: Progress, ctx: &mut Ctx) {
-        let sync = |delay, number, ctx: &mut Ctx| {
+    /// Applies `event` to the disk of a node, starts the next sync, and reports the result.
+    fn on_disk(
+        &mut self,
+        node: NodeIndex,
+        ctx: &mut Ctx,
+        event: impl FnOnce(&mut Device, &mut Disk) -> Option<Input>,
+    ) {
+        let device = &mut self.devices[node.0 as usize];
+        let disk = &mut self.harness.node_mut(&peers::peer(node)).disk;
+        let result = event(device, disk);
+        if let Some((delay, id)) = device.start_sync(disk) {
             let life = ctx.life(node);
-            ctx.schedule(ctx.now() + delay, Scheduled::Synced(node, life, number));
-        };
-        let told = match progress {
-            Progress::Waits => return,
-            Progress::Syncs(delay, number) => return sync(delay, number, ctx),
-            Progress::Tells(input) => input,
-            Progress::TellsAndSyncs(input, delay, number) => {
-                sync(delay, number, ctx);
-                input
-            }
+            ctx.schedule(ctx.now() + delay, Scheduled::Synced(node, life, id));
+        }
+        let Some(told) = result else {
+            return;
         };
         match &told {
             Input::PersistFailed(StorageError::Full { .. }) => self.coverage.reach(rare::DISK_FULL),
@@ -294,7 +303,7 @@ impl Cluster {
     }
 
     /// Looks at a message before it is sent.
-    fn sends(&mut self, node: NodeIndex, to: NodeIndex, envelope: &Envelope, life: u32) {
+    fn sends(&mut self, node: NodeIndex, to: NodeIndex, envelope: &Envelope) {
         let to = match envelope.relay {
             // Looked at when its sender sent it.
             Some(Relay::From(_)) => return self.coverage.reach(rare::PASSED_ON),
@@ -315,10 +324,7 @@ impl Cluster {
                 &envelope.message,
             );
         }
-        self.words.says(voter, envelope, &self.ledger);
-        let disk = self.disks[node.0 as usize].durable();
-        let sender = (voter.peer, life);
-        self.ledger.says(sender, peers::peer(to), envelope, disk);
+        self.words.says(voter, envelope, &self.harness.ledger);
         match &envelope.message {
             Message::Vote(Vote {
                 term,
@@ -327,11 +333,13 @@ impl Cluster {
                 ..
             }) => {
                 if let Some(incarnation) = envelope.to
-                    && let Some(group) = envelope.generation.and_then(|of| self.ledger.find(&of))
+                    && let Some(group) = envelope
+                        .generation
+                        .and_then(|of| self.harness.ledger.find(&of))
                 {
                     let peer = peers::peer(to);
                     let candidate = Member { peer, incarnation };
-                    if group.has_voted_before(*term, voter, candidate, life) {
+                    if group.has_voted_before(*term, voter, candidate, self.node(node).starts()) {
                         self.coverage.reach(rare::VOTE_REMEMBERED);
                     }
                 }
@@ -345,7 +353,7 @@ impl Cluster {
                 self.watches[to.0 as usize].handed_over = Some(*term);
             }
             Message::Fetched { entries, .. }
-                if !entries.is_empty() && !self.watches[node.0 as usize].leads() =>
+                if !entries.is_empty() && !self.node(node).seen.leads() =>
             {
                 self.coverage.reach(rare::SERVED_BY_FOLLOWER);
             }
@@ -364,8 +372,8 @@ impl Cluster {
             }
             Event::Voting(true) => {
                 self.coverage.reach(rare::PROMOTED);
-                let me = self.watches[node.0 as usize].me;
-                if me.is_some_and(|me| self.ledger.has_forgotten(&me)) {
+                let me = self.node(node).seen.me;
+                if me.is_some_and(|me| self.harness.ledger.has_forgotten(&me)) {
                     self.coverage.reach(rare::ROLLED_BACK_COUNTED);
                 }
             }
@@ -373,25 +381,12 @@ impl Cluster {
             Event::LeftGeneration(_) => self.coverage.reach(rare::LEFT_GENERATION),
             Event::Discarded(given_up) => self.discarded(given_up),
             Event::Stalled(_) => self.coverage.reach(rare::STALLED),
-            Event::Recovered(recovered) => {
-                let (watches, disks) = (&self.watches, &self.disks);
-                let known = (&mut self.ledger, &mut self.successors);
-                recoveries::recovered(
-                    node,
-                    recovered,
-                    watches,
-                    disks,
-                    &self.words,
-                    known,
-                    &mut self.coverage,
-                );
-            }
+            Event::Recovered(recovered) => recoveries::recovered(self, node, recovered),
             _ => {}
         }
     }
 
     fn discarded(&mut self, given_up: &Discarded) {
-        self.ledger.discarded(given_up, false);
         let Discarded {
             commands,
             commands_in_all,
@@ -405,50 +400,26 @@ impl Cluster {
             self.coverage.reach(rare::DISCARDED_EARLY);
         }
         let of = given_up.version.generation;
-        let is_fork =
-            self.ledger.descends(&of, &given_up.into) || self.ledger.descends(&given_up.into, &of);
+        let is_fork = self.harness.ledger.descends(&of, &given_up.into)
+            || self.harness.ledger.descends(&given_up.into, &of);
         if is_fork {
             self.coverage.reach(rare::FORK_MET);
         }
     }
 
-    fn stopped(&mut self, node: NodeIndex, reason: &StopReason) {
-        let watch = &mut self.watches[node.0 as usize];
-        watch.stopped = true;
-        match reason {
-            StopReason::Left => {
-                watch.left = true;
-                if let Some(me) = watch.me {
-                    self.ledger.has_left(me);
-                }
-                self.disks[node.0 as usize].forget();
-                self.coverage.reach(rare::LEFT_GROUP);
-            }
-            StopReason::Storage(_) => {
-                assert!(
-                    self.disks[node.0 as usize].has_failed(),
-                    "{node} stops for its disk, which has not failed"
-                );
-            }
-            StopReason::Snapshot(cause) => panic!("{node} cannot read a snapshot: {cause}"),
-            StopReason::Differs(difference) => {
-                panic!("{node} takes another for one with other options: {difference}")
-            }
-        }
-    }
-
     fn crashed(&mut self, node: NodeIndex) {
-        let number = node.0 as usize;
-        if self.disks[number].is_durable() && self.disks[number].is_writing() {
+        let (number, peer) = (node.0 as usize, peers::peer(node));
+        let disk = &self.harness.node(&peer).disk;
+        let kept = self.devices[number].crash(disk);
+        if disk.unsynced() > 0 {
             self.coverage.reach(rare::CRASHED_UNSYNCED);
         }
-        if self.disks[number].crash() > 0 {
+        if disk.unsynced() > kept {
             self.coverage.reach(rare::WRITES_LOST);
         }
-        self.unchecked.append(&mut self.watches[number].ended);
-        self.watches[number] = self.watches[number].of_next_run(0);
-        self.words.forgets(&peers::peer(node));
-        self.formers.forget(node);
+        self.unchecked.extend(self.harness.crash(&peer, kept));
+        self.watches[number].reset();
+        self.words.forgets(&peer);
         let mut watches = self.watches.iter();
         if watches.any(|watch| watch.fetches_from == Some(node)) {
             self.coverage.reach(rare::SOURCE_LOST);
@@ -459,31 +430,12 @@ impl Cluster {
     }
 }
 
-/// Whether a machine that has stopped may still say this.
-fn is_last_word(output: &Output) -> bool {
-    match output {
-        Output::Ended(_, outcome) => matches!(
-            outcome,
-            Outcome::Rejected(Rejection::Stopped) | Outcome::Unknown | Outcome::GivenUp
-        ),
-        Output::ReadFailed(_, error) => *error == ReadError::Stopped,
-        _ => false,
-    }
-}
-
 impl Environment<Driven> for Cluster {
     type Event = Scheduled;
 
     fn start(&mut self, node: NodeIndex, life: u32, ctx: &mut Ctx) -> Driven {
         let number = node.0 as usize;
         self.clients.started(node, life);
-        let recovered = self.disks[number].recovered();
-        self.watches[number] = self.watches[number].of_next_run(life);
-        let identity = Identity {
-            group: GROUP,
-            peer: peers::peer(node),
-            preference: self.setup.preferences[number],
-        };
         let registers = Registers::new(Rules {
             is_honest: true,
             is_canonical: self.setup.is_canonical,
@@ -495,59 +447,49 @@ impl Environment<Driven> for Cluster {
         if self.setup.is_mixed {
             config = settings::draw(&config, &mut ctx.streams_of(node).stream("settings"));
         }
-        let machine = GroupMachine::new(now, identity, config, recovered, registers, rng);
-        let machine = machine.expect("what a disk gives back is what was written");
+        let mut boot = Boot::new(GROUP, peers::peer(node), config, registers, rng);
+        boot.identity.preference = self.setup.preferences[number];
+        let machine = self.harness.start(now, boot);
+        let machine = machine.expect("a node can start from its own disk");
         Driven::new(machine, self.setup.collects)
     }
 
     fn output(&mut self, node: NodeIndex, output: Output, ctx: &mut Ctx) {
         let number = node.0 as usize;
-        assert!(
-            !self.watches[number].stopped || is_last_word(&output),
-            "{node} has stopped, and wants {output:?}"
-        );
+        self.harness.output(&peers::peer(node), &output);
         match output {
             Output::Send(peer, envelope) => {
                 let to = peers::node(&peer);
-                self.sends(node, to, &envelope, ctx.life(node));
+                self.sends(node, to, &envelope);
                 self.network.send(node, to, envelope, ctx);
             }
-            Output::Persist(id, write) => {
-                if let Some(manifest) = &write.snapshot {
-                    self.ledger.snapshot(manifest);
-                }
-                let progress = self.disks[number].write(id, *write);
-                self.disk_progress(node, progress, ctx);
-            }
-            // Its members have no decider.
-            Output::State(_) => {}
+            Output::Persist(..) => self.on_disk(node, ctx, Device::written),
             Output::Event(event) => self.event_of(node, &event),
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
-                    let stopped = self.watches[number].stopped;
+                    let stopped = self.node(node).is_stopped();
                     let (now, coverage) = (ctx.now(), &mut self.coverage);
                     let clients = &mut self.clients;
                     clients.completed(node, call, &outcome, stopped, now, coverage);
                     if let Outcome::Applied(version, _) = &outcome {
-                        let (ledger, successors) = (&self.ledger, &self.successors);
+                        let (ledger, successors) = (&self.harness.ledger, &self.successors);
                         ledger.acknowledges(version, || successors.have(version, ledger));
                     }
-                    self.watches[number].ended.push((call, outcome));
                 }
             }
-            Output::ReadReady(read, version) => {
-                let watch = &mut self.watches[number];
-                watch.reads.push((read, version));
-                if let Some(me) = watch.me {
-                    watch.evidence.reads(me, read);
+            Output::ReadReady(read, _) => {
+                if let Some(me) = self.node(node).seen.me {
+                    self.watches[number].evidence.reads(me, read);
                 }
             }
-            Output::ReadFailed(read, error) => {
-                self.clients
-                    .read_failed(node, read, error, &mut self.coverage);
+            Output::ReadFailed(_, error) => {
+                self.clients.read_failed(node, error, &mut self.coverage)
             }
-            Output::Overstepped(_) => unreachable!("all prove that they may write"),
-            Output::Stopped(reason) => self.stopped(node, &reason),
+            Output::Stopped(StopReason::Left) => {
+                self.devices[number].cancel_sync();
+                self.coverage.reach(rare::LEFT_GROUP);
+            }
+            _ => {}
         }
     }
 
@@ -559,26 +501,20 @@ impl Environment<Driven> for Cluster {
             }
             Scheduled::Synced(node, life, sync) => {
                 if ctx.life(node) == life {
-                    let progress = self.disks[node.0 as usize].synced(sync);
-                    self.disk_progress(node, progress, ctx);
+                    self.on_disk(node, ctx, |device, disk| device.finish_sync(sync, disk));
                 }
             }
             Scheduled::Client(node) => {
-                let watch = &self.watches[node.0 as usize];
                 // A node whose machine has stopped asks nothing; its application goes on with the node.
-                let leads = watch.leads();
-                let next = self.clients.act(node, leads, &self.ledger, ctx);
-                for peer in self.clients.removed.drain(..) {
-                    self.ledger.removes(peer);
-                }
+                let leads = self.node(node).seen.leads();
+                let next = self.clients.act(node, leads, &mut self.harness, ctx);
                 if let Some(next) = next {
                     ctx.schedule(next, Scheduled::Client(node));
                 }
             }
             Scheduled::Leave(node) => {
                 if ctx.is_up(node) {
-                    self.ledger.leaves(peers::peer(node));
-                    ctx.deliver(node, Input::Leave);
+                    submit(node, Input::Leave, &mut self.harness, ctx);
                 }
             }
             Scheduled::Order(node) => {
@@ -599,10 +535,10 @@ impl Environment<Driven> for Cluster {
         let disk = |node: &NodeIndex| node.0 as usize;
         match fault {
             Fault::Crash(node) => self.crashed(*node),
-            Fault::FailSync(node) => self.disks[disk(node)].fail_next_sync(),
-            Fault::SlowDisk(node, times) => self.disks[disk(node)].slow_down(*times),
-            Fault::FillDisk(node) => self.disks[disk(node)].fill(true),
-            Fault::FreeDisk(node) => self.disks[disk(node)].fill(false),
+            Fault::FailSync(node) => self.devices[disk(node)].fails_next_sync = true,
+            Fault::SlowDisk(node, times) => self.devices[disk(node)].slowdown = *times,
+            Fault::FillDisk(node) => self.devices[disk(node)].is_full = true,
+            Fault::FreeDisk(node) => self.devices[disk(node)].is_full = false,
             Fault::Links(_) => self.network.hurry(),
             Fault::Mend(..)
             | Fault::Repair(..)
@@ -615,22 +551,9 @@ impl Environment<Driven> for Cluster {
     }
 
     fn stepped(&mut self, node: NodeIndex, machine: &Driven, ctx: &mut Ctx) {
-        if machine.is_collecting() {
-            return;
+        if !machine.is_collecting() {
+            self.check_step(node, machine, ctx.now());
         }
-        let has_left = self.watches[node.0 as usize].left;
-        self.formers.look(node, machine, has_left);
-        Watched {
-            node,
-            now: ctx.now(),
-            watches: &mut self.watches,
-            disks: &self.disks,
-            ledger: &mut self.ledger,
-            successors: &mut self.successors,
-            clients: &mut self.clients,
-            coverage: &mut self.coverage,
-        }
-        .step(machine);
     }
 
     fn digest(input: &Input) -> u64 {

@@ -234,8 +234,7 @@ impl Machine for Driven {
 mod tests {
     use smalti_base::id::GroupId;
     use smalti_base::unique_id;
-    use smalti_consensus::testing::{Rules, without_decider};
-    use smalti_consensus::{Identity, LeadershipPreference};
+    use smalti_consensus::testing::{Boot, Rules, without_decider};
     use smalti_sim::NodeIndex;
     use smalti_sim::rng::Streams;
 
@@ -245,21 +244,14 @@ mod tests {
     const GROUP: GroupId = unique_id!("raft scenarios: a driver");
 
     fn driven(collects: Duration) -> Driven {
-        let identity = Identity {
-            group: GROUP,
-            peer: peer(NodeIndex(0)),
-            preference: LeadershipPreference::Normal,
-        };
         let registers = Registers::new(Rules {
             is_honest: true,
             is_canonical: true,
             chunk_len: 64,
         });
         let rng = Streams::new(1).stream("raft");
-        let config = without_decider();
-        let raft =
-            GroupMachine::new(Instant::ZERO, identity, config, None, registers, rng).unwrap();
-        let mut driven = Driven::new(raft, collects);
+        let boot = Boot::new(GROUP, peer(NodeIndex(0)), without_decider(), registers, rng);
+        let mut driven = Driven::new(boot.build(Instant::ZERO, None).unwrap(), collects);
         while driven.poll_output().is_some() {}
         driven
     }

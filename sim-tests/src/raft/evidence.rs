@@ -9,15 +9,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::{Incarnation, PeerId};
+use smalti_consensus::testing::Ledger;
 use smalti_consensus::{
     AppendOutcome, Configuration, Generation, Index, Member, Message, Payload, ReadId, Role, Run,
-    Status, Term,
+    Status, Term, testing,
 };
 use smalti_sim::NodeIndex;
 
+use super::cluster::Cluster;
 use super::driven::{Driven, Heard, Letter, Said};
 use super::peers::{self, NODES_MAX};
-use super::watch::{Watch, Watched};
+use super::recoveries::Successors;
+use super::watch::Watch;
 
 /// What one life of a node has heard.
 #[derive(Clone, Debug, Default)]
@@ -187,65 +190,85 @@ fn most(configurations: [&Configuration; 2], is: impl Fn(&Member) -> bool) -> bo
     })
 }
 
+/// The state with which a step of one node is compared.
+pub(super) struct Watched<'a> {
+    node: NodeIndex,
+    /// The status before the step.
+    before: &'a testing::Seen,
+    watch: &'a Watch,
+    ledger: &'a Ledger,
+    successors: &'a Successors,
+}
+
+impl Cluster {
+    pub(super) fn watched(&self, node: NodeIndex) -> Watched<'_> {
+        Watched {
+            node,
+            before: &self.node(node).seen,
+            watch: &self.watches[node.0 as usize],
+            ledger: &self.harness.ledger,
+            successors: &self.successors,
+        }
+    }
+}
+
 impl Watched<'_> {
-    /// Compares what a step has made of the member with what it has heard.
-    pub(super) fn evidence(&mut self, machine: &Driven) {
-        let watch = &mut self.watches[self.node.0 as usize];
-        let mut evidence = std::mem::take(&mut watch.evidence);
-        let watch = &self.watches[self.node.0 as usize];
+    /// Checks that the messages that the member has received justify the changes of a step.
+    pub(super) fn check_evidence(&self, machine: &Driven, evidence: &mut Evidence) {
         let status = machine.status();
         let seen = Seen {
-            me: watch.me,
-            generation: watch.generation,
-            led: watch.leads() && status.role == Role::Leader && watch.term == status.term,
-            configuration: &watch.configuration,
+            me: self.before.me,
+            generation: self.before.generation,
+            led: self.before.leads()
+                && status.role == Role::Leader
+                && self.before.term == status.term,
+            configuration: &self.before.configuration,
         };
         if !seen.led {
             evidence.followed.clear();
             evidence.asked.clear();
         }
-        if status.term > watch.term {
+        if status.term > self.before.term {
             evidence.votes.retain(|(term, ..)| *term >= status.term);
         }
         if let Some(Heard::Message(letter)) = machine.heard_alone()
             && !matches!(letter.said, Said::Hello)
-            && !watch.is_reborn
+            && !self.watch.is_reborn
             && evidence.is_void(letter, &seen, &status)
         {
-            self.nothing_changes(letter, watch, &status, evidence.answers);
+            self.nothing_changes(letter, &status, evidence.answers);
         }
         for heard in machine.heard() {
             evidence.hears(heard, &seen, &status);
         }
-        self.is_elected(machine, watch, &evidence);
-        self.was_sent(&evidence);
+        self.is_elected(machine, evidence);
+        self.was_sent(evidence);
         if status.role == Role::Leader {
-            self.is_followed(&status, watch, &seen, &evidence);
+            self.is_followed(&status, &seen, evidence);
         }
         evidence.told.clear();
         evidence.acknowledged.clear();
         evidence.answers = 0;
         evidence.round_before = evidence.round;
-        self.watches[self.node.0 as usize].evidence = evidence;
     }
 
     /// A message that means nothing has come alone.
-    fn nothing_changes(&self, letter: &Letter, watch: &Watch, status: &Status<'_>, answers: u32) {
+    fn nothing_changes(&self, letter: &Letter, status: &Status<'_>, answers: u32) {
         // Time changes what candidates and leaders do, whatever comes; and who leaves may be done with it.
-        let was_nobodys = watch.role == Role::Forming || watch.generation.is_none();
+        let was_nobodys = self.before.role == Role::Forming || self.before.generation.is_none();
         if was_nobodys
-            || watch.leads()
+            || self.before.leads()
             || self.ledger.is_leaving(&peers::peer(self.node))
             || status.role == Role::Stopped
         {
             return;
         }
         let before = (
-            watch.role,
-            watch.term,
-            watch.leader,
-            watch.last,
-            watch.commit,
+            self.before.role,
+            self.before.term,
+            self.before.leader,
+            self.before.last,
+            self.before.commit,
         );
         let after = (
             status.role,
@@ -262,9 +285,9 @@ impl Watched<'_> {
     }
 
     /// A candidate or leader has the votes for it.
-    fn is_elected(&self, machine: &Driven, watch: &Watch, evidence: &Evidence) {
+    fn is_elected(&self, machine: &Driven, evidence: &Evidence) {
         let status = machine.status();
-        let is_news = (watch.role, watch.term) != (status.role, status.term);
+        let is_news = (self.before.role, self.before.term) != (status.role, status.term);
         if !is_news || !matches!(status.role, Role::Candidate | Role::Leader) {
             return;
         }
@@ -276,22 +299,23 @@ impl Watched<'_> {
         }
         // It goes on alone from what is left of the one before.
         let parentage = status.generation.and_then(|of| self.successors.find(&of));
-        if parentage.is_some_and(|it| it.creator == self.node) && watch.is_reborn {
+        if parentage.is_some_and(|it| it.creator == self.node) && self.watch.is_reborn {
             return;
         }
-        let configurations = [status.configuration, &watch.configuration];
+        let configurations = [status.configuration, &self.before.configuration];
         let has = |pre: bool| {
             most(configurations, |voter| {
                 *voter == status.me || evidence.votes.contains(&(status.term, pre, *voter))
             })
         };
-        let is_handed_over = watch
+        let is_handed_over = self
+            .watch
             .handed_over
             .is_some_and(|term| term.next() == status.term);
         assert!(
             has(true)
                 || is_handed_over
-                || (watch.role, watch.term) == (Role::Candidate, status.term),
+                || (self.before.role, self.before.term) == (Role::Candidate, status.term),
             "{} stands for term {}, and no majority has told it that it would vote for it: {:?}",
             self.node,
             status.term,
@@ -319,13 +343,7 @@ impl Watched<'_> {
     }
 
     /// What a leader commits was acknowledged, and what it reads was confirmed.
-    fn is_followed(
-        &self,
-        status: &Status<'_>,
-        watch: &Watch,
-        seen: &Seen<'_>,
-        evidence: &Evidence,
-    ) {
+    fn is_followed(&self, status: &Status<'_>, seen: &Seen<'_>, evidence: &Evidence) {
         let configurations = [status.configuration, seen.configuration];
         let is_so = |is: &dyn Fn(Index, u64) -> bool| {
             most(configurations, |voter| {
@@ -333,7 +351,7 @@ impl Watched<'_> {
                 *voter == status.me || followed.is_some_and(|(matched, round)| is(*matched, *round))
             })
         };
-        if seen.led && status.commit > watch.commit {
+        if seen.led && status.commit > self.before.commit {
             assert!(
                 is_so(&|matched, _| matched >= status.commit),
                 "{} commits {}, and no majority has told it that it has it: {:?}",

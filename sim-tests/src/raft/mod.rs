@@ -7,7 +7,6 @@ mod digests;
 mod disk;
 mod driven;
 mod evidence;
-mod formers;
 mod history;
 mod network;
 mod peers;

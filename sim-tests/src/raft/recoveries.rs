@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
-use smalti_consensus::testing::{Command, CommandId, Ledger, Recorded as _, Registers, value_of};
+use smalti_consensus::testing::{
+    Command, CommandId, Harness, Image, Ledger, Recorded as _, Registers, Seen, value_of,
+};
 use smalti_consensus::{
     Configuration, Envelope, Generation, Index, Inquiry, Member, Message, Position, Recovery, Role,
     Version, Vote,
 };
 use smalti_sim::NodeIndex;
 
-use super::disk::Disk;
-use super::watch::Watch;
+use super::cluster::Cluster;
 use super::{peers, rare};
 use crate::Coverage;
 
@@ -211,32 +212,30 @@ impl Words {
 }
 
 /// A member has gone over from a generation to one that goes on from it.
-pub(super) fn recovered(
-    node: NodeIndex,
-    recovered: &Recovery,
-    watches: &[Watch],
-    disks: &[Disk],
-    words: &Words,
-    (ledger, successors): (&mut Ledger, &mut Successors),
-    coverage: &mut Coverage,
-) {
+pub(super) fn recovered(cluster: &mut Cluster, node: NodeIndex, recovered: &Recovery) {
+    let Cluster {
+        harness,
+        words,
+        successors,
+        coverage,
+        ..
+    } = cluster;
     let parent = recovered.parent.generation;
     let peer = peers::peer(node);
-    ledger.recovered(recovered);
     if successors.find(&recovered.generation).is_none() {
         let parentage = Parentage {
             parent,
             at: recovered.at,
             is_proved: recovered.is_proved,
             creator: node,
-            word: words.of_creator(&peer, &parent, watches[node.0 as usize].me),
+            word: words.of_creator(&peer, &parent, harness.node(&peer).seen.me),
             inherited: None,
         };
         successors.0.insert(recovered.generation, parentage);
         if recovered.is_proved {
             coverage.reach(rare::RECOVERED);
-            if is_over(node, parent, watches, disks, ledger) {
-                ledger.is_over(parent);
+            if is_over(node, parent, harness) {
+                harness.ledger.is_over(parent);
             } else {
                 coverage.reach(rare::RECOVERED_UNKNOWING);
             }
@@ -258,10 +257,10 @@ pub(super) fn recovered(
         "{node} goes over from {parent} to {} without its state, and has not given its word with {word:?}",
         recovered.generation
     );
-    let commit = watches[node.0 as usize].commit;
+    let commit = harness.node(&peer).seen.commit;
     let child = successors.find(&recovered.generation);
     let child = child.filter(|it| it.parent == parent && it.is_proved);
-    let (Some(child), Some(before)) = (child, ledger.find(&parent)) else {
+    let (Some(child), Some(before)) = (child, harness.ledger.find(&parent)) else {
         return;
     };
     for (bytes, (index, _)) in before.effects() {
@@ -276,24 +275,17 @@ pub(super) fn recovered(
 
 /// Whether nobody can lead a generation any more that `creator` goes on from, by proof. Voters that joined while all
 /// that took part were cut off are unknown to them, and no proof can exclude those: `false` then.
-fn is_over(
-    creator: NodeIndex,
-    of: Generation,
-    watches: &[Watch],
-    disks: &[Disk],
-    ledger: &Ledger,
-) -> bool {
+fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
     let members = || {
         // A member that has left answers that it is over.
-        let members = watches
-            .iter()
-            .filter(|watch| watch.generation == Some(of) && !watch.left);
-        members.filter_map(|watch| Some((watch.me?, watch)))
+        let members = harness.nodes().filter(|node| !node.has_left());
+        let members = members.filter(|node| node.seen.generation == Some(of));
+        members.filter_map(|node| Some((node.seen.me?, &node.seen)))
     };
-    let known = &watches[creator.0 as usize].configuration;
+    let known = &harness.node(&peers::peer(creator)).seen.configuration;
     for voter in &known.voters {
-        let disk = &disks[peers::node(&voter.peer).0 as usize];
-        let state = disk.image.hard_state().filter(|_| disk.is_durable());
+        let disk = harness.node(&voter.peer).durable();
+        let state = disk.and_then(Image::hard_state);
         let is_on_disk = state.is_some_and(|state| {
             state.incarnation == voter.incarnation && state.generation == Some(of)
         });
@@ -305,25 +297,24 @@ fn is_over(
     // The others neither elect a member whose store was rolled back nor count its vote. Where they do all the same, the ledger
     // finds what the leader acknowledges.
     let counts = |me: &Member, configuration: &Configuration| {
-        configuration.voters.contains(me) && !ledger.has_forgotten(me)
+        configuration.voters.contains(me) && !harness.ledger.has_forgotten(me)
     };
     // Only who votes by its own log stands.
-    let could_win = |candidate: &Watch, configuration: &Configuration| {
-        let votes = members()
-            .filter(|(me, watch)| counts(me, configuration) && watch.last <= candidate.last);
+    let could_win = |candidate: &Seen, configuration: &Configuration| {
+        let votes =
+            members().filter(|(me, seen)| counts(me, configuration) && seen.last <= candidate.last);
         let stands = candidate.me.is_some_and(|me| counts(&me, configuration));
         stands && votes.count() >= configuration.majority()
     };
-    let leads = |me: &Member, watch: &Watch| {
-        watch.role == Role::Leader && could_lead(*me, watch, of, watches)
-    };
+    let leads =
+        |me: &Member, seen: &Seen| seen.role == Role::Leader && could_lead(*me, seen, of, harness);
     let mut is_over = true;
-    for (me, watch) in members() {
-        if could_win(watch, &watch.configuration) || leads(&me, watch) {
+    for (me, seen) in members() {
+        if could_win(seen, &seen.configuration) || leads(&me, seen) {
             assert!(
-                watch.configuration != *known,
+                seen.configuration != *known,
                 "{creator} has proved that {of} is over, and {me} may still lead it: {:?}",
-                watch.configuration
+                seen.configuration
             );
             is_over = false;
         }
@@ -332,9 +323,9 @@ fn is_over(
 }
 
 /// Whether a leader still has a majority that lives.
-fn could_lead(me: Member, leader: &Watch, of: Generation, watches: &[Watch]) -> bool {
+fn could_lead(me: Member, leader: &Seen, of: Generation, harness: &Harness) -> bool {
     let lives = |voter: &&Member| {
-        let mut all = watches.iter();
+        let mut all = harness.nodes().map(|node| &node.seen);
         **voter == me || all.any(|it| it.me == Some(**voter) && it.generation == Some(of))
     };
     let voters = leader.configuration.voters.iter();

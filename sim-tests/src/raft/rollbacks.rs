@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_consensus::Run;
 use smalti_consensus::testing::Image;
-use smalti_consensus::{Member, Run};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::rng::{Streams, below, between, chance};
@@ -185,7 +185,7 @@ impl Stores {
 impl Cluster {
     pub(super) fn copy_store(&mut self, node: NodeIndex, ctx: &Ctx) {
         if ctx.is_up(node) {
-            let image = self.disks[node.0 as usize].image.clone();
+            let image = self.node(node).disk.image.clone();
             let life = ctx.life(node);
             self.stores.copied = Some(Copied { image, life });
         }
@@ -198,12 +198,12 @@ impl Cluster {
         };
         let (Some(then), Some(now)) = (
             copied.image.hard_state().copied(),
-            self.disks[node.0 as usize].image.hard_state().copied(),
+            self.node(node).disk.image.hard_state().copied(),
         ) else {
             return;
         };
         let is_same = (then.incarnation, then.generation) == (now.incarnation, now.generation);
-        let agreed = then.generation.and_then(|of| self.ledger.find(&of));
+        let agreed = then.generation.and_then(|of| self.harness.ledger.find(&of));
         let voters = agreed
             .and_then(|agreed| agreed.configuration())
             .map_or(0, |it| it.voters.len());
@@ -215,18 +215,13 @@ impl Cluster {
             self.coverage.reach(rare::ROLLED_BACK_SPARED);
             return;
         }
-        let member = Member {
-            peer: peers::peer(node),
-            incarnation: now.incarnation,
-        };
-        if copied.image.last() < self.disks[node.0 as usize].image.last() {
+        if copied.image.last() < self.node(node).disk.image.last() {
             self.coverage.reach(rare::ROLLED_BACK);
         }
         if then.term < now.term {
             self.coverage.reach(rare::ROLLED_BACK_VOTE);
         }
-        self.disks[node.0 as usize].image = copied.image;
-        self.ledger.forgets(member);
+        self.harness.roll_back(peers::peer(node), copied.image);
     }
 
     /// Whether all others are there and have heard of the last run of `node`, and that began after the one that was its
@@ -239,7 +234,9 @@ impl Cluster {
         run.is_some()
             && others.all(|other| {
                 let watch = &self.watches[other.0 as usize];
-                ctx.is_up(other) && !watch.stopped && watch.evidence.run_of(node) == run
+                ctx.is_up(other)
+                    && !self.node(other).is_stopped()
+                    && watch.evidence.run_of(node) == run
             })
     }
 }

@@ -48,10 +48,10 @@ pub(super) fn heal(
         world.apply(Fault::Resume(node));
         world.apply(Fault::SlowDisk(node, 1));
         world.apply(Fault::FreeDisk(node));
-        let watch = &world.environment().watches[node.0 as usize];
-        let has_left = watch.left;
-        let is_failing = world.environment().disks[node.0 as usize].is_failing();
-        if (watch.stopped || is_failing) && !has_left {
+        let host = world.environment().node(node);
+        let has_left = host.has_left();
+        let will_fail = world.environment().devices[node.0 as usize].fails_next_sync;
+        if (host.is_stopped() || host.disk.has_failed() || will_fail) && !has_left {
             world.apply(Fault::Crash(node));
         }
         if !has_left && !world.environment().is_leaving(node) {
@@ -190,7 +190,7 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
             .map(|status| status.configuration)
             .filter(|configuration| !configuration.voters.is_empty())
             .collect();
-        let committed = environment.ledger.find(&generation);
+        let committed = environment.harness.ledger.find(&generation);
         configurations.extend(committed.and_then(|agreed| agreed.configuration()));
         let outlooks: Vec<bool> = configurations.iter().copied().flat_map(may_have).collect();
         // So may the word of a broken voter that it leaves, after which the others need it no longer.
@@ -231,7 +231,7 @@ enum Created {
 }
 
 fn created_as(world: &Group, generation: &Generation) -> Created {
-    match world.environment().ledger.find(generation) {
+    match world.environment().harness.ledger.find(generation) {
         Some(seen) if seen.shows_created() => Created::Yes,
         Some(seen) if seen.last() > Index(1) => Created::Unshown,
         _ => Created::No,
@@ -432,7 +432,7 @@ fn is_proved(world: &Group, survivor: &Living, broken: &BTreeSet<NodeIndex>) -> 
         .any(|machine| machine.status().last.index == Index::ZERO);
     let answers = |node: &NodeIndex| {
         (live.contains(node) && !broken.contains(node))
-            || (heeds_formers && environment.formers.answers(*node))
+            || (heeds_formers && environment.node(*node).former.is_some())
     };
     let mut named = members.iter().flat_map(|machine| named(machine));
     let has_log = |machine: &&Driven| machine.status().last.index > Index(1);
@@ -558,7 +558,9 @@ fn write(world: &mut Group, survivor: &Living, rng: &mut ChaCha8Rng) -> CallId {
     };
     let node = members[below(rng, members.len() as u64) as usize];
     let (environment, ctx) = world.environment_mut();
-    environment.clients.write(node, 0, ctx)
+    environment
+        .clients
+        .write(node, 0, &mut environment.harness, ctx)
 }
 
 /// Expects that a write is acknowledged in time. Gives how long it took.
@@ -663,7 +665,7 @@ fn differs(
         if environment.clients.has_open(node) {
             return Some(format!("{node} has calls or reads open"));
         }
-        let acked = environment.ledger.find(&survivor.generation);
+        let acked = environment.harness.ledger.find(&survivor.generation);
         let acked = acked.map_or(Index::ZERO, |agreed| agreed.acked);
         if status.applied < acked {
             return Some(format!(

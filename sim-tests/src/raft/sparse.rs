@@ -176,7 +176,7 @@ fn can_be_elected(world: &Group, node: NodeIndex, cut: &[(NodeIndex, NodeIndex)]
     } = machine.status();
     let is_reached =
         |other: NodeIndex| !cut.contains(&(node, other)) && !cut.contains(&(other, node));
-    let ledger = &world.environment().ledger;
+    let ledger = &world.environment().harness.ledger;
     if ledger.has_forgotten(&me) {
         return false;
     }
@@ -229,16 +229,18 @@ fn all_answered(world: &mut Group, node: NodeIndex, limit: Duration) -> Result<(
 
 fn write(world: &mut Group, node: NodeIndex) -> CallId {
     let (environment, ctx) = world.environment_mut();
-    environment.clients.write(node, 0, ctx)
+    environment
+        .clients
+        .write(node, 0, &mut environment.harness, ctx)
 }
 
 /// Asks for a strong read.
 fn ask(world: &mut Group, node: NodeIndex) -> usize {
     let (environment, ctx) = world.environment_mut();
     let Cluster {
-        clients, ledger, ..
+        clients, harness, ..
     } = environment;
-    clients.read(node, 0, false, ledger, ctx);
+    clients.read(node, 0, false, harness, ctx);
     clients.reads.len() - 1
 }
 

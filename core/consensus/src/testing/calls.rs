@@ -12,7 +12,7 @@ use super::{Generation, GroupMachine, Index, Outcome, Phase, Seal, Version};
 
 /// What was known of each generation when a read was asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Floor(BTreeMap<Generation, Known>);
+pub(super) struct Floor(BTreeMap<Generation, Known>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
@@ -25,7 +25,7 @@ struct Known {
 impl Ledger {
     /// A read is asked for now: what it has to show.
     #[must_use]
-    pub fn floor(&self) -> Floor {
+    pub(super) fn floor(&self) -> Floor {
         let known = self.generations().map(|agreed| {
             let known = Known {
                 acked: agreed.acked,
@@ -91,7 +91,7 @@ impl Ledger {
     }
 
     /// A read was answered in the last step of a member; `floor` is from when it was asked for.
-    pub fn read<S: Recorded>(
+    pub(super) fn read<S: Recorded>(
         &self,
         machine: &GroupMachine<S>,
         seen: &mut Seen,
@@ -131,7 +131,11 @@ impl Ledger {
     }
 
     /// What was acknowledged is part of the state of a member that has come so far; `seen` is from its last step.
-    pub fn keeps_acknowledged<S: Recorded>(&self, machine: &GroupMachine<S>, seen: &mut Seen) {
+    pub(super) fn keeps_acknowledged<S: Recorded>(
+        &self,
+        machine: &GroupMachine<S>,
+        seen: &mut Seen,
+    ) {
         if let Some(agreed) = seen.generation.and_then(|of| self.find(&of)) {
             agreed.keeps_acknowledged(machine, seen);
         }

@@ -19,7 +19,7 @@ impl Image {
     ///
     /// # Panics
     /// Where it does not go on from what is there.
-    pub fn carry_out(&mut self, write: Write) {
+    pub(super) fn carry_out(&mut self, write: Write) {
         if write.reset {
             self.configuration = None;
         }
@@ -36,7 +36,7 @@ impl Image {
     ///
     /// # Panics
     /// Where it is not.
-    pub fn is_found<S: StateMachine>(&self, machine: &GroupMachine<S>) {
+    pub(super) fn is_found<S: StateMachine>(&self, machine: &GroupMachine<S>) {
         let Some(hard_state) = self.hard_state() else {
             return;
         };
@@ -73,7 +73,7 @@ impl Image {
     ///
     /// # Panics
     /// Where it does.
-    pub fn keeps_promises<'a>(
+    pub(super) fn keeps_promises<'a>(
         &self,
         wait: impl DoubleEndedIterator<Item = &'a Write>,
         write: &Write,
@@ -106,7 +106,7 @@ impl Image {
     }
 
     /// The node starts anew.
-    pub fn forget_staged(&mut self) {
+    pub(super) fn forget_staged(&mut self) {
         self.store.forget_staged();
     }
 

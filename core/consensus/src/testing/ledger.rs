@@ -11,8 +11,8 @@ use super::image::Image;
 use super::record::Recorded;
 use super::seen::{Seen, is_in_order};
 use super::{
-    Configuration, Generation, GroupMachine, Index, Member, Payload, Phase, Position, Recovery,
-    Role, Status,
+    Config, Configuration, CreationRule, Generation, GroupMachine, Index, Member, Payload, Phase,
+    Position, Recovery, Role, Status, StorageClass,
 };
 
 /// What is expected of a run beyond what always holds.
@@ -23,6 +23,21 @@ pub struct Expected {
     pub is_one: bool,
     /// Members with the same state have the same snapshot.
     pub is_canonical: bool,
+}
+
+impl Expected {
+    /// Returns the expectations for a group that never has more than `nodes` nodes.
+    #[must_use]
+    pub fn new(config: &Config, nodes: usize, is_canonical: bool) -> Self {
+        let expects_majority = match config.creation {
+            CreationRule::Decider | CreationRule::MayLoseWrites => false,
+            CreationRule::Expect(expected) => 2 * expected as usize > nodes,
+        };
+        Self {
+            is_one: expects_majority && config.storage == StorageClass::Durable,
+            is_canonical,
+        }
+    }
 }
 
 /// All generations of a run, and what its members and applications were told.
@@ -71,7 +86,7 @@ impl Ledger {
     }
 
     /// A member has gone over to a generation that goes on from another.
-    pub fn recovered(&mut self, recovery: &Recovery) {
+    pub(super) fn recovered(&mut self, recovery: &Recovery) {
         let parent = recovery.parent.generation;
         let was_group = self.agreed(parent).had_several_voters();
         let origin = &mut self.agreed(recovery.generation).origin;
@@ -110,12 +125,12 @@ impl Ledger {
     // ---- Members ----
 
     /// A peer is told to leave.
-    pub fn leaves(&mut self, peer: PeerId) {
+    pub(super) fn leaves(&mut self, peer: PeerId) {
         self.gone.leaving.insert(peer);
     }
 
     /// An operator has taken a peer for gone.
-    pub fn removes(&mut self, peer: PeerId) {
+    pub(super) fn removes(&mut self, peer: PeerId) {
         self.gone.removed.insert(peer);
     }
 
@@ -126,12 +141,12 @@ impl Ledger {
     }
 
     /// A member has left.
-    pub fn has_left(&mut self, member: Member) {
+    pub(super) fn has_left(&mut self, member: Member) {
         self.left.insert(member);
     }
 
     /// The disk of a member is rolled back: it does not know what it has promised.
-    pub fn forgets(&mut self, member: Member) {
+    pub(super) fn forgets(&mut self, member: Member) {
         self.forgetful.insert(member);
     }
 
@@ -144,7 +159,7 @@ impl Ledger {
     // ---- Steps ----
 
     /// A member has made a step: who it is now. [`step`](Self::step) follows.
-    pub fn meets(&mut self, status: &Status<'_>, seen: &mut Seen) {
+    pub(super) fn meets(&mut self, status: &Status<'_>, seen: &mut Seen) {
         seen.is_new = seen.me != Some(status.me) || seen.generation != status.generation;
         if !seen.is_new {
             return;
@@ -177,7 +192,7 @@ impl Ledger {
 
     /// A member has made a step: what has changed since the last one. `disk` gives what is durable at each peer, `None`
     /// where nothing is kept.
-    pub fn step<'a, S: Recorded>(
+    pub(super) fn step<'a, S: Recorded>(
         &mut self,
         machine: &GroupMachine<S>,
         seen: &mut Seen,

@@ -119,7 +119,7 @@ impl Ledger {
     }
 
     /// A member has discarded its generation for another.
-    pub fn discarded(&self, given_up: &Discarded, reads_only: bool) {
+    pub(super) fn discarded(&self, given_up: &Discarded, reads_only: bool) {
         let Discarded {
             version,
             commands_in_all,

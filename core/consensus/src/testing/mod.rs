@@ -1,31 +1,40 @@
-//! What all tests of consensus work with: two state machines, what is on a disk, and a ledger of what members have
-//! agreed on.
+//! The test kit for consensus: a driver for `GroupMachine`, application state machines, and safety
+//! checks.
 //!
-//! The scripts of this package, the simulated campaign and the fuzzers each run members in a world of their own. They
-//! tell one [`Ledger`] what happens there, and the ledger holds the rules of safety, each once. A broken rule is a panic
-//! that says which.
+//! Unit tests, scripts, simulation campaigns and fuzz targets all run their nodes in a [`Harness`],
+//! which reports every step to a [`Ledger`]. The ledger implements each safety rule once, and
+//! panics if a rule is violated. A test only decides when messages arrive, writes become durable,
+//! timers expire and faults occur.
 //!
-//! | module | what is in it |
+//! | Module | Contents |
 //! | --- | --- |
-//! | `list` | a state machine that remembers its commands |
-//! | `registers` | a state machine of a few numbers, of which histories can be judged |
-//! | `record` | what a state machine has applied, as a ledger reads it |
-//! | `image` | what is on a disk |
-//! | `ledger` | all generations of a run, and what holds between them |
-//! | `agreed` | what the members of one generation have agreed on |
-//! | `merging` | generations that end for others |
-//! | `seen` | what a member was after its last step |
-//! | `promises` | what a member may say, given what is on its disk |
-//! | `calls` | what applications are told |
+//! | `cluster` | state machines, clock and network for tests outside the simulator |
+//! | `harness` | starts and crashes nodes, and checks their inputs and outputs |
+//! | `node` | start parameters, and the state that surrounds a `GroupMachine` |
+//! | `disk` | unsynced writes and disk failures |
+//! | `image` | the durable contents of a disk |
+//! | `list` | an application state machine that stores its commands |
+//! | `registers` | an application state machine for linearizability checks |
+//! | `record` | the commands that an application state machine has applied |
+//! | `ledger` | all generations of a run, and the rules between them |
+//! | `agreed` | the rules within one generation |
+//! | `merging` | the rules for merging generations |
+//! | `seen` | the status of a member after its last step |
+//! | `promises` | the rules for messages that require durable state |
+//! | `calls` | the rules for the results of commands and reads |
 //!
-//! Only the feature `testing` has this module; no program asks for it.
+//! This module requires the `testing` feature. Applications do not need it.
 
 mod agreed;
 mod calls;
+mod cluster;
+mod disk;
+mod harness;
 mod image;
 mod ledger;
 mod list;
 mod merging;
+mod node;
 mod promises;
 mod record;
 mod registers;
@@ -33,24 +42,31 @@ mod seen;
 #[cfg(test)]
 mod tests;
 
-// All that the kit takes of consensus.
 pub use agreed::Agreed;
-pub use calls::Floor;
+use calls::Floor;
+pub use cluster::{Cluster, Hooks, Packet, node_of, peer};
+pub use disk::Disk;
+pub use harness::{Harness, Members};
 pub use image::Image;
 pub use ledger::{Expected, Ledger};
 pub use list::{FrozenList, List};
 pub use merging::Merging;
+pub use node::{Access, Boot, Node};
 pub use record::{Effect, Recorded};
 pub use registers::{Command, CommandId, FrozenRegisters, Operation, Registers, Rules, value_of};
-pub use seen::{Seen, is_in_order};
+pub use seen::Seen;
+use seen::is_in_order;
 
-use crate::group::GroupMachine;
+use crate::group::{Former, GroupMachine, Reply};
+use crate::keys::WriteKey;
 use crate::raft::StoreImage;
 use crate::{
-    AppendOutcome, ApplyContext, Config, Configuration, CreationRule, Discarded, Entry, Envelope,
-    FrozenState, Generation, HardState, Index, Manifest, Member, Message, Outcome, Payload, Phase,
-    Position, Recovered, Recovery, Relay, RestoreError, Role, Seal, StateMachine, Status, Term,
-    Version, Vote, Weight, Write,
+    AppendOutcome, ApplyContext, CallId, Config, Configuration, CreationRule, Discarded, Entry,
+    Envelope, Event, FrozenState, Generation, HardState, Identity, Index, Input,
+    LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Phase, Position,
+    RULES_RELEASE, ReadError, ReadId, Recovered, Recovery, Rejection, Relay, RestoreError, Role,
+    Seal, StateMachine, Status, StopReason, StorageClass, StorageError, Term, Version, Vote,
+    Weight, Write, WriteId,
 };
 
 /// The default configuration, for members that are driven without a [decider](crate::creation): whoever is there

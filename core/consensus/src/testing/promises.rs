@@ -11,7 +11,7 @@ use super::{
 impl Ledger {
     /// A member sends a message, in the `run`-th run of its node. `disk` is what is durable there; `None` where nothing is
     /// kept.
-    pub fn says(
+    pub(super) fn says(
         &mut self,
         (from, run): (PeerId, u32),
         to: PeerId,
@@ -93,7 +93,7 @@ impl Ledger {
     }
 
     /// A member writes a snapshot, or offers it.
-    pub fn snapshot(&mut self, manifest: &Manifest) {
+    pub(super) fn snapshot(&mut self, manifest: &Manifest) {
         if self.expected.is_canonical {
             self.agreed(manifest.generation).snapshot(manifest);
         }

@@ -79,13 +79,6 @@ impl Seen {
         }
     }
 
-    /// The same of a node that may only read.
-    #[must_use]
-    pub fn reading_only(mut self) -> Self {
-        self.reads_only = true;
-        self
-    }
-
     /// Whether it led.
     #[must_use]
     pub fn leads(&self) -> bool {
@@ -158,7 +151,7 @@ impl Seen {
 ///
 /// # Panics
 /// Where it is not so.
-pub fn is_in_order(status: &Status<'_>) {
+pub(super) fn is_in_order(status: &Status<'_>) {
     assert!(
         status.applied <= status.commit && status.commit <= status.last.index,
         "{} has applied {}, committed {}, and its log ends at {}",

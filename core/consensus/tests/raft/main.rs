@@ -5,7 +5,7 @@
 //! file expects. `SMALTI_REWRITE=1 cargo test -p smalti-core --test raft` writes the present traces into the files:
 //! to be done only by whoever understands what has changed them.
 
-mod cluster;
+mod commands;
 mod mutants;
 mod names;
 mod script;

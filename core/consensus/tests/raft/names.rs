@@ -2,31 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use smalti_base::id::PeerId;
+use smalti_consensus::testing::node_of;
 use smalti_consensus::{Generation, Member, Position};
 
 /// The names that have been given so far.
 #[derive(Default)]
 pub(crate) struct Names {
     /// The lives of each node, in the order in which they began.
-    lives: BTreeMap<u8, Vec<Member>>,
+    lives: BTreeMap<usize, Vec<Member>>,
     generations: Vec<Generation>,
 }
 
-/// The peer called `n1`, `n2`, and so on.
-pub(crate) fn peer(node: u8) -> PeerId {
-    PeerId::from_bytes([node; 32])
-}
-
-/// The number of a peer.
-pub(crate) fn node(peer: &PeerId) -> u8 {
-    peer.as_bytes()[0]
+/// Returns the name of a node. Node 0 is `n1`.
+pub(crate) fn name(node: usize) -> String {
+    format!("n{}", node + 1)
 }
 
 impl Names {
     /// Takes note of a life.
     pub(crate) fn born(&mut self, member: Member) {
-        let lives = self.lives.entry(node(&member.peer)).or_default();
+        let lives = self.lives.entry(node_of(&member.peer)).or_default();
         if !lives.contains(&member) {
             lives.push(member);
         }
@@ -34,12 +29,12 @@ impl Names {
 
     /// `n1` in its first life, `n1'` in its second.
     pub(crate) fn member(&self, member: &Member) -> String {
-        let node = node(&member.peer);
+        let node = node_of(&member.peer);
         let lives = self.lives.get(&node).map_or(&[][..], Vec::as_slice);
         let life = lives.iter().position(|life| life == member);
         life.map_or_else(
-            || format!("n{node}?"),
-            |life| format!("n{node}{}", "'".repeat(life)),
+            || format!("{}?", name(node)),
+            |life| name(node) + &"'".repeat(life),
         )
     }
 

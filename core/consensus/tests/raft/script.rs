@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use smalti_consensus::Config;
 use smalti_consensus::testing::without_decider;
 
-use crate::cluster::Cluster;
+use crate::commands::Interpreter;
 
 /// Commands and what they must lead to.
 struct Block {
@@ -88,7 +88,7 @@ pub(crate) struct Run {
 pub(crate) fn run(name: &str, config: Config) -> Run {
     let path = folder().join(format!("{name}.txt"));
     let text = fs::read_to_string(&path).expect("the script can be read");
-    let mut cluster = Cluster::new(config);
+    let mut cluster = Interpreter::new(config);
     let mut run = Run {
         differences: Vec::new(),
         rewritten: String::new(),

@@ -1,14 +1,14 @@
 //! Messages, entries, writes and events as short lines.
 
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::testing::List;
+use smalti_consensus::testing::{List, node_of};
 use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Discarded, Entry, Event, Index, Inquiry, Kept, Member,
     Merge, Message, Outcome, Payload, Phase, Recovery, Remains, Stalled, Status, Vote, VoteRequest,
     Weight, Write,
 };
 
-use crate::names::{Names, position};
+use crate::names::{Names, name, position};
 
 /// What a rule or a command calls the kind of a message.
 pub(crate) const fn kind(message: &Message) -> &'static str {
@@ -429,7 +429,7 @@ impl Names {
                 )
             }
             Event::Differs(peer, difference) => {
-                format!("differs from n{}: {difference}", crate::names::node(peer))
+                format!("differs from {}: {difference}", name(node_of(peer)))
             }
             Event::Recovered(recovered) => {
                 let Recovery {
@@ -452,6 +452,7 @@ impl Names {
                     position(*at)
                 )
             }
+            other => format!("{other:?}"),
         }
     }
 

@@ -8,7 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_consensus::testing::without_decider;
 
-use crate::cluster::Cluster;
+use crate::commands::Interpreter;
 
 const NODES: u64 = 5;
 const RUNS: u64 = 40;
@@ -20,7 +20,7 @@ const RING: &[(usize, usize)] = &[(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)];
 const BRIDGE: &[(usize, usize)] = &[(0, 3), (0, 4), (1, 3), (1, 4)];
 
 struct Run {
-    cluster: Cluster,
+    cluster: Interpreter,
     rng: ChaCha8Rng,
     /// What was done, to be read where it fails.
     script: String,
@@ -100,7 +100,7 @@ impl Run {
 fn all_members_go_on_after_any_trouble() {
     for seed in 0..RUNS {
         let mut run = Run {
-            cluster: Cluster::new(without_decider()),
+            cluster: Interpreter::new(without_decider()),
             rng: ChaCha8Rng::seed_from_u64(seed),
             script: String::new(),
         };

@@ -2,10 +2,17 @@
 
 use smalti_base::time::Duration;
 
-/// The number of a member, `n1`.
-pub(crate) fn number(word: &str) -> Result<u8, String> {
-    let number = word.strip_prefix('n').and_then(|it| it.parse().ok());
+/// Parses the name of a node. `n1` is node 0.
+pub(crate) fn number(word: &str) -> Result<usize, String> {
+    let number = word.strip_prefix('n').and_then(|it| it.parse::<u8>().ok());
+    let number = number.and_then(|it| usize::from(it).checked_sub(1));
     number.ok_or_else(|| format!("{word} is no member"))
+}
+
+/// Parses the names of nodes, skipping `key=value` options.
+pub(crate) fn numbers(words: &[&str]) -> Result<Vec<usize>, String> {
+    let names = words.iter().filter(|word| !word.contains('='));
+    names.map(|word| number(word)).collect()
 }
 
 /// The number behind `key=`, where there is one.

@@ -1,9 +1,11 @@
 //! All ways in which two nodes of a group go, one after the other or at once: those that stay go on, and lose nothing.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use smalti_base::time::Duration;
 
-use super::smoke::{Cluster, peer};
+use super::Net;
 use crate::testing::without_decider;
 use crate::*;
 
@@ -31,7 +33,9 @@ enum Role {
 }
 
 struct Case {
-    cluster: Cluster,
+    cluster: Net,
+    /// The nodes that never vote.
+    observers: Range<usize>,
     /// Commands that were acknowledged.
     written: Vec<Bytes>,
 }
@@ -50,34 +54,36 @@ impl Case {
             storage,
             ..without_decider()
         };
-        let mut cluster = Cluster::new(members, config);
-        for n in members..members + observers {
-            cluster.nodes.push(None);
-            cluster.start_as(n, n as u64, LeadershipPreference::Observer);
+        let mut cluster = Net::new(members, config);
+        let observers = members..members + observers;
+        for n in observers.clone() {
+            cluster.join_as(n, n as u64, LeadershipPreference::Observer);
         }
         // They create the group, and those that come later are made voters.
         cluster.run(Duration::from_secs(15));
         let written = Vec::new();
-        Self { cluster, written }
+        Self {
+            cluster,
+            observers,
+            written,
+        }
     }
 
     fn status(&self, n: usize) -> Option<Status<'_>> {
-        let node = self.cluster.nodes[n].as_ref()?;
+        let node = self.cluster.machine(n)?;
         Some(node.status()).filter(|status| status.role != crate::Role::Stopped)
     }
 
     fn present(&self) -> impl Iterator<Item = usize> {
-        (0..self.cluster.nodes.len()).filter(|n| self.status(*n).is_some())
+        self.cluster
+            .running()
+            .into_iter()
+            .filter(|n| self.status(*n).is_some())
     }
 
     fn votes(&self, n: usize) -> bool {
         let status = self.status(n);
         status.is_some_and(|status| status.configuration.is_voter(&status.me))
-    }
-
-    fn is_observer(&self, n: usize) -> bool {
-        let node = self.cluster.nodes[n].as_ref();
-        node.is_some_and(|_| self.cluster.observers.contains(&n))
     }
 
     fn node(&self, role: Role, gone: Option<usize>) -> Option<usize> {
@@ -129,34 +135,29 @@ impl Case {
         self.cluster.run(Duration::from_millis(1));
         self.remove(n);
         if kind == Kind::IsReplaced {
-            let next = self.cluster.nodes.len();
-            self.cluster.nodes.push(None);
-            self.cluster.start(next, next as u64);
+            let next = self.cluster.harness.nodes().count();
+            self.cluster.join(next, next as u64);
         }
     }
 
     fn remove(&mut self, n: usize) {
-        if self.cluster.nodes[n].take().is_some() {
-            for other in 0..self.cluster.nodes.len() {
-                if self.cluster.nodes[other].is_some() {
-                    self.cluster.input(other, Input::Unbonded(peer(n)));
-                }
-            }
+        if self.cluster.is_up(n) {
+            self.cluster.crash(n, 0);
+            self.cluster.disconnect(n);
         }
     }
 
     /// A node that stays writes something, within `limit`.
     fn writes(&mut self, limit: Duration) -> Result<(), String> {
-        let Some(n) = self.present().find(|n| !self.is_observer(*n)) else {
+        let Some(n) = self.present().find(|n| !self.observers.contains(n)) else {
             return Ok(());
         };
-        let command = Bytes::from(format!("c{}", self.written.len()));
         let call = CallId(self.written.len() as u64);
-        self.cluster.input(n, Input::Execute(call, command.clone()));
+        let command = self.cluster.execute(n, call.0);
         let until = self.cluster.now + limit;
         loop {
-            let mut done = self.cluster.done.iter();
-            if done.any(|(_, id, outcome)| *id == call && matches!(outcome, Outcome::Applied(..))) {
+            let mut done = self.cluster.hooks.calls.iter();
+            if done.any(|(id, outcome)| *id == call && matches!(outcome, Outcome::Applied(..))) {
                 self.written.push(command);
                 return Ok(());
             }
@@ -222,8 +223,7 @@ fn members_that_come_later_do_not_take_the_quorum_along() {
     for later in 1..=5 {
         let mut case = Case::new(3, 0, StorageClass::Volatile);
         for n in 3..3 + later {
-            case.cluster.nodes.push(None);
-            case.cluster.start(n, n as u64);
+            case.cluster.join(n, n as u64);
         }
         case.cluster.run(Duration::from_secs(30));
         assert_eq!(case.writes(Duration::from_secs(2)), Ok(()));

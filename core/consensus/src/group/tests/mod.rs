@@ -5,27 +5,183 @@ mod regressions;
 mod relay;
 mod smoke;
 
+use std::collections::BTreeSet;
+use std::ops::{Deref, DerefMut};
+
+use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_base::id::{GroupId, PeerId};
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 
 use super::GroupMachine;
-use crate::replica::testing::List;
-use crate::testing::without_decider;
+use crate::testing::{
+    Boot, Cluster, Expected, Harness, Hooks, Ledger, List, Members, peer, without_decider,
+};
 use crate::*;
 
-/// A member that has nothing yet.
-pub(crate) fn machine() -> GroupMachine<List> {
-    let identity = Identity {
-        group: GroupId::from("test"),
-        peer: PeerId::from_bytes([1; 32]),
-        preference: LeadershipPreference::Normal,
-    };
-    let rng = ChaCha8Rng::seed_from_u64(1);
-    let (config, list) = (without_decider(), List::default());
-    let machine = GroupMachine::new(Instant::ZERO, identity, config, None, list, rng);
-    machine.expect("there is nothing to recover")
+/// The calls and reads that have completed.
+#[derive(Default)]
+struct Results {
+    calls: Vec<(CallId, Outcome)>,
+    reads: usize,
+}
+
+impl Hooks<List> for Results {
+    fn output(&mut self, _: &GroupMachine<List>, output: &Output, _: &mut Ledger) {
+        self.calls.extend(output.completions());
+        self.reads += usize::from(matches!(output, Output::ReadReady(..)));
+    }
+}
+
+/// A cluster whose network and disks have no latency.
+struct Net {
+    cluster: Cluster<List, Results>,
+    config: Config,
+    /// Links that lose all messages, as pairs of sender and receiver.
+    cut: BTreeSet<(usize, usize)>,
+}
+
+impl Net {
+    fn new(count: usize, config: Config) -> Self {
+        let expected = Expected {
+            is_one: false,
+            is_canonical: true,
+        };
+        let harness = Harness::new(expected, Members::Compatible);
+        let mut net = Self {
+            cluster: Cluster::new(harness, Results::default()),
+            config,
+            cut: BTreeSet::new(),
+        };
+        (0..count).for_each(|node| net.join(node, node as u64));
+        net
+    }
+
+    /// Starts a node and bonds it with all others.
+    fn join(&mut self, node: usize, seed: u64) {
+        self.join_as(node, seed, LeadershipPreference::Normal);
+    }
+
+    fn join_as(&mut self, node: usize, seed: u64, preference: LeadershipPreference) {
+        let mut boot = boot(node, self.config.clone(), seed);
+        boot.identity.preference = preference;
+        self.start(boot).unwrap();
+        self.connect(node);
+    }
+
+    fn run(&mut self, time: Duration) {
+        let until = self.now + time;
+        loop {
+            while let Some(packet) = self.wire.pop_front() {
+                if !self.cut.contains(&(packet.from, packet.to)) {
+                    self.deliver(packet);
+                }
+            }
+            let Some((at, node)) = self.deadlines().min().filter(|(at, _)| *at <= until) else {
+                break;
+            };
+            self.fire(at, node);
+        }
+        self.now = until;
+    }
+
+    /// Submits a command that is unique to `call`, and returns the command.
+    fn execute(&mut self, node: usize, call: u64) -> Bytes {
+        assert!(self.is_up(node));
+        let command = Bytes::from(call.to_string());
+        self.input(node, Input::Execute(CallId(call), command.clone()));
+        command
+    }
+
+    fn status(&self, node: usize) -> Status<'_> {
+        self.machine(node).unwrap().status()
+    }
+
+    fn leader(&self) -> Option<usize> {
+        let mut nodes = self.running().into_iter();
+        nodes.find(|node| self.status(*node).role == Role::Leader)
+    }
+
+    fn list(&self, node: usize) -> &[Bytes] {
+        self.machine(node).unwrap().state().commands()
+    }
+}
+
+impl Deref for Net {
+    type Target = Cluster<List, Results>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.cluster
+    }
+}
+
+impl DerefMut for Net {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.cluster
+    }
+}
+
+/// A single member, whose peers the test impersonates.
+type Single = Driver<GroupMachine<List>>;
+
+fn boot(node: usize, config: Config, seed: u64) -> Boot<List> {
+    let (group, rng) = (GroupId::named("test"), ChaCha8Rng::seed_from_u64(seed));
+    Boot::new(group, peer(node), config, List::default(), rng)
+}
+
+/// Returns a member with an empty disk.
+fn single() -> Single {
+    let machine = boot(0, without_decider(), 1).build(Instant::ZERO, None);
+    Driver::new(machine.unwrap(), Instant::ZERO)
+}
+
+fn incarnation(peer: PeerId) -> Incarnation {
+    Incarnation::from_bytes([peer.as_bytes()[0]; 16])
+}
+
+/// Addresses a message from a peer in `generation` to `member`.
+fn envelope(
+    member: &Single,
+    from: PeerId,
+    generation: Option<Generation>,
+    message: Message,
+) -> Envelope {
+    Envelope {
+        from: incarnation(from),
+        run: Run::default(),
+        to: Some(member.machine.status().me.incarnation),
+        generation,
+        relay: None,
+        message,
+    }
+}
+
+/// Delivers a message from a peer in `generation`, and returns the outputs.
+fn hear_in(
+    member: &mut Single,
+    from: PeerId,
+    message: Message,
+    generation: Option<Generation>,
+) -> Vec<Output> {
+    let envelope = envelope(member, from, generation, message);
+    member.input(Input::Message(from, envelope))
+}
+
+fn position(index: u64, term: u64) -> Position {
+    Position {
+        term: Term(term),
+        index: Index(index),
+    }
+}
+
+fn blank(index: u64, term: u64) -> Entry {
+    Entry {
+        term: Term(term),
+        index: Index(index),
+        payload: Payload::Blank,
+    }
 }
 
 /// The first hello of a peer that has nothing.

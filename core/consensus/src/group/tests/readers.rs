@@ -3,12 +3,10 @@
 use bytes::Bytes;
 use smalti_base::Machine;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Duration;
 
-use super::super::GroupMachine;
-use super::{hello, machine};
+use super::{Single, blank, envelope, hear_in, hello, incarnation, position, single};
 use crate::common::access;
-use crate::replica::testing::List;
 use crate::testing::without_decider;
 use crate::*;
 
@@ -16,124 +14,48 @@ const READER: PeerId = PeerId::from_bytes([2; 32]);
 const WRITER: PeerId = PeerId::from_bytes([3; 32]);
 const ELSEWHERE: Generation = Generation(Digest::from_bytes([9; 32]));
 
-/// A member, and what it does when a peer speaks that may only read.
-struct Case {
-    machine: GroupMachine<List>,
-    now: Instant,
+/// Returns a member that has a bond with a reader. With `reads`, the member is a reader too.
+fn candidate(reads: bool) -> Single {
+    let mut case = single();
+    if reads {
+        case.machine = case.machine.reading_only();
+    }
+    case.input(Input::BondedReader(READER));
+    case
 }
 
-impl Case {
-    /// A member that has created the group alone, beside a reader.
-    fn leader() -> Self {
-        let mut case = Self::new(false);
-        case.introduce(READER, hello());
-        case.pass(Duration::from_secs(20));
-        assert_eq!(case.machine.status().role, Role::Leader);
-        let ping = 2;
-        case.introduce(READER, Hello { ping, ..hello() });
-        case
-    }
-
-    fn new(reads: bool) -> Self {
-        let machine = machine();
-        let mut case = Self {
-            machine: if reads {
-                machine.reading_only()
-            } else {
-                machine
-            },
-            now: Instant::ZERO,
-        };
-        case.handle(Input::BondedReader(READER));
-        case
-    }
-
-    fn introduce(&mut self, peer: PeerId, hello: Hello) {
-        let ours = self.machine.status().generation;
-        self.introduce_in(peer, hello, ours);
-    }
-
-    fn introduce_in(&mut self, peer: PeerId, hello: Hello, generation: Option<Generation>) {
-        let hello = Message::Hello(Box::new(hello));
-        self.hear_in(peer, hello, generation);
-    }
-
-    fn handle(&mut self, input: Input) -> Vec<Output> {
-        self.machine.handle(self.now, input);
-        self.outputs()
-    }
-
-    fn outputs(&mut self) -> Vec<Output> {
-        let outputs = std::iter::from_fn(|| self.machine.poll_output()).collect();
-        self.machine.check_invariants();
-        outputs
-    }
-
-    /// Lets time pass.
-    fn pass(&mut self, time: Duration) -> Vec<Output> {
-        let until = self.now + time;
-        let mut outputs = Vec::new();
-        while let Some((at, _)) = self.machine.poll_timeout().filter(|(at, _)| *at <= until) {
-            self.now = self.now.max(at);
-            self.machine.handle_timeout(self.now);
-            outputs.extend(self.outputs());
-        }
-        self.now = until;
-        outputs
-    }
-
-    fn hear(&mut self, peer: PeerId, message: Message) -> Vec<Output> {
-        let ours = self.machine.status().generation;
-        self.hear_in(peer, message, ours)
-    }
-
-    fn hear_in(
-        &mut self,
-        peer: PeerId,
-        message: Message,
-        generation: Option<Generation>,
-    ) -> Vec<Output> {
-        let envelope = Envelope {
-            from: incarnation(peer),
-            run: Run::default(),
-            to: Some(self.machine.status().me.incarnation),
-            generation,
-            relay: None,
-            message,
-        };
-        self.handle(Input::Message(peer, envelope))
-    }
-
-    /// All that a member is, as far as others can see.
-    fn shown(&self) -> String {
-        let status = self.machine.status();
-        format!("{status:?} {:?}", self.machine.state())
-    }
+/// Returns a member that has created the group alone, and has a bond with a reader.
+fn leader() -> Single {
+    let mut case = candidate(false);
+    introduce(&mut case, READER, hello());
+    case.advance(Duration::from_secs(20));
+    assert_eq!(case.machine.status().role, Role::Leader);
+    introduce(&mut case, READER, Hello { ping: 2, ..hello() });
+    case
 }
 
-fn incarnation(peer: PeerId) -> Incarnation {
-    Incarnation::from_bytes([peer.as_bytes()[0]; 16])
+fn introduce(case: &mut Single, peer: PeerId, hello: Hello) {
+    hear(case, peer, Message::Hello(Box::new(hello)));
+}
+
+fn introduce_in(case: &mut Single, peer: PeerId, hello: Hello, generation: Option<Generation>) {
+    hear_in(case, peer, Message::Hello(Box::new(hello)), generation);
+}
+
+fn hear(case: &mut Single, peer: PeerId, message: Message) -> Vec<Output> {
+    let ours = case.machine.status().generation;
+    hear_in(case, peer, message, ours)
+}
+
+/// Describes the observable state of a member.
+fn shown(case: &Single) -> String {
+    format!("{:?} {:?}", case.machine.status(), case.machine.state())
 }
 
 fn member(peer: PeerId) -> Member {
     Member {
         peer,
         incarnation: incarnation(peer),
-    }
-}
-
-fn position(index: u64, term: u64) -> Position {
-    Position {
-        term: Term(term),
-        index: Index(index),
-    }
-}
-
-fn entry(index: u64, term: u64) -> Entry {
-    Entry {
-        term: Term(term),
-        index: Index(index),
-        payload: Payload::Blank,
     }
 }
 
@@ -179,7 +101,7 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
         Message::Append(Append {
             term,
             previous: victim.last,
-            entries: vec![entry(last.0 + 1, term.0)],
+            entries: vec![blank(last.0 + 1, term.0)],
             commit: last.next(),
             kept_from: Index(1),
             round: 1,
@@ -196,7 +118,7 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
         },
         Message::Fetched {
             first: last.next(),
-            entries: vec![entry(last.0 + 1, term.0)],
+            entries: vec![blank(last.0 + 1, term.0)],
             commit: last.next(),
         },
         Message::Gone {
@@ -278,38 +200,39 @@ fn seal(generation: Generation) -> Seal {
 
 #[test]
 fn whatever_only_writers_say_changes_nothing_and_ends_the_bond() {
-    let mut case = Case::leader();
-    let before = case.shown();
+    let mut case = leader();
+    let before = shown(&case);
     for message in not_for_readers(&case.machine.status()) {
         for of in [case.machine.status().generation, Some(ELSEWHERE), None] {
-            let outputs = case.hear_in(READER, message.clone(), of);
+            let outputs = hear_in(&mut case, READER, message.clone(), of);
             assert!(
                 matches!(outputs[..], [Output::Overstepped(READER)]),
                 "{message:?}: {outputs:?}"
             );
-            assert_eq!(case.shown(), before, "{message:?}");
+            assert_eq!(shown(&case), before, "{message:?}");
         }
     }
 }
 
 #[test]
 fn what_only_writers_say_is_never_said_by_a_reader() {
-    let mut case = Case::leader();
+    let mut case = leader();
     for message in not_for_readers(&case.machine.status()) {
         assert!(!access::may_say(&message), "{message:?}");
     }
     // As a reader it is asked for all that a member says without being asked, and would answer as a writer.
-    case = Case::new(true);
-    case.handle(Input::Bonded(WRITER));
-    case.introduce_in(WRITER, hello(), Some(ELSEWHERE));
+    case = candidate(true);
+    case.input(Input::Bonded(WRITER));
+    introduce_in(&mut case, WRITER, hello(), Some(ELSEWHERE));
     let mut said = Vec::new();
     for message in not_for_readers(&case.machine.status()) {
-        said.extend(case.hear(WRITER, message));
+        said.extend(hear(&mut case, WRITER, message));
     }
-    case.handle(Input::Read(ReadId(1)));
-    case.handle(Input::Recover);
-    case.handle(Input::TransferLeadership);
-    said.extend(case.pass(Duration::from_secs(60)));
+    case.input(Input::Read(ReadId(1)));
+    case.input(Input::Recover);
+    case.input(Input::TransferLeadership);
+    let later = case.advance(Duration::from_secs(60));
+    said.extend(later.into_iter().map(|(_, output)| output));
     let mut kinds = 0;
     for output in said {
         if let Output::Send(_, envelope) = output {
@@ -322,7 +245,7 @@ fn what_only_writers_say_is_never_said_by_a_reader() {
 
 #[test]
 fn a_reader_is_served_and_its_word_on_terms_does_not_count() {
-    let mut case = Case::leader();
+    let mut case = leader();
     let (term, last) = (case.machine.status().term, case.machine.status().last);
     let answers = |outputs: Vec<Output>| -> Vec<Message> {
         let sent = outputs.into_iter().map(|output| match output {
@@ -331,18 +254,19 @@ fn a_reader_is_served_and_its_word_on_terms_does_not_count() {
         });
         sent.collect()
     };
-    let said = case.hear(READER, Message::FetchManifest);
+    let said = hear(&mut case, READER, Message::FetchManifest);
     assert_eq!(answers(said), [Message::Manifest(None)]);
     let (first, until) = (Index(1), last.index);
-    let said = case.hear(READER, Message::Fetch { first, last: until });
+    let said = hear(&mut case, READER, Message::Fetch { first, last: until });
     assert!(
         matches!(&answers(said)[..], [Message::Fetched { entries, .. }] if !entries.is_empty())
     );
-    let said = case.hear(READER, Message::ReadIndex { id: 7 });
+    let said = hear(&mut case, READER, Message::ReadIndex { id: 7 });
     let is_answer = |message: &Message| matches!(message, Message::ReadIndexReply { id: 7, .. });
     assert!(answers(said).iter().any(is_answer));
     let position = last;
-    let said = case.hear(
+    let said = hear(
+        &mut case,
         READER,
         Message::FetchChunk {
             position,
@@ -354,7 +278,7 @@ fn a_reader_is_served_and_its_word_on_terms_does_not_count() {
         [Message::Chunk { bytes: None, .. }]
     ));
     assert_eq!(
-        answers(case.hear(READER, Message::Leave)),
+        answers(hear(&mut case, READER, Message::Leave)),
         [Message::Released]
     );
     // A writer with such a term would depose the leader.
@@ -363,16 +287,16 @@ fn a_reader_is_served_and_its_word_on_terms_does_not_count() {
         round: 1,
         outcome: AppendOutcome::Matched(Index(1_000)),
     });
-    answers(case.hear(READER, reply));
+    answers(hear(&mut case, READER, reply));
     let status = case.machine.status();
     assert_eq!((status.role, status.term), (Role::Leader, term));
 }
 
 #[test]
 fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
-    let mut case = Case::leader();
+    let mut case = leader();
     let ours = case.machine.status().generation.unwrap();
-    let before = case.shown();
+    let before = shown(&case);
     let mut lie = Hello {
         ping: 3,
         commit: Index(1_000),
@@ -381,11 +305,11 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
         succeeds: Some(ours),
         ..hello()
     };
-    case.introduce_in(READER, lie, Some(ELSEWHERE));
-    assert_eq!(case.shown(), before);
+    introduce_in(&mut case, READER, lie, Some(ELSEWHERE));
+    assert_eq!(shown(&case), before);
     // Nor is it ever a voter, whatever it says that it wants.
     lie.ping = 4;
-    case.introduce(READER, lie);
+    introduce(&mut case, READER, lie);
     for round in 0..100 {
         let status = case.machine.status();
         let reply = Message::AppendReply(AppendReply {
@@ -393,46 +317,37 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
             round,
             outcome: AppendOutcome::Matched(status.last.index),
         });
-        case.hear(READER, reply);
-        case.pass(Duration::from_millis(500));
+        hear(&mut case, READER, reply);
+        case.advance(Duration::from_millis(500));
     }
     assert_eq!(case.machine.status().configuration.voters.len(), 1);
 
     // A candidate neither joins what a reader speaks of, nor waits for it.
-    let mut case = Case::new(false);
+    let mut case = candidate(false);
     lie.left = None;
-    case.introduce_in(READER, lie, Some(ELSEWHERE));
+    introduce_in(&mut case, READER, lie, Some(ELSEWHERE));
     assert_eq!(case.machine.status().generation, None);
-    case.pass(without_decider().bootstrap_delay);
+    case.advance(without_decider().bootstrap_delay);
     let joined = case.machine.status().generation;
     assert!(joined.is_some_and(|joined| joined != ELSEWHERE));
     // But what a writer speaks of.
-    let mut case = Case::new(false);
-    case.handle(Input::Bonded(WRITER));
-    case.introduce_in(WRITER, hello(), Some(ELSEWHERE));
+    let mut case = candidate(false);
+    case.input(Input::Bonded(WRITER));
+    introduce_in(&mut case, WRITER, hello(), Some(ELSEWHERE));
     assert_eq!(case.machine.status().generation, Some(ELSEWHERE));
 }
 
 #[test]
 fn a_reader_leaves_room_for_the_reads_of_others_and_asks_nobody_else_anything() {
-    let mut case = Case::leader();
+    let mut case = leader();
     // In one turn: answered once a round has confirmed them.
-    let me = case.machine.status().me.incarnation;
     let generation = case.machine.status().generation;
-    let envelope = |message| Envelope {
-        from: incarnation(READER),
-        run: Run::default(),
-        to: Some(me),
-        generation,
-        relay: None,
-        message,
-    };
     for id in 0..100_000 {
         let message = Message::ReadIndex { id };
-        let input = Input::Message(READER, envelope(message));
+        let input = Input::Message(READER, envelope(&case, READER, generation, message));
         case.machine.handle(case.now, input);
     }
-    let outputs = case.handle(Input::Read(ReadId(1)));
+    let outputs = case.input(Input::Read(ReadId(1)));
     let is_answered = |output: &Output| matches!(output, Output::ReadReady(ReadId(1), _));
     assert!(outputs.iter().any(is_answered), "{} outputs", outputs.len());
     let answers = outputs.iter().filter(|output| {
@@ -443,7 +358,7 @@ fn a_reader_leaves_room_for_the_reads_of_others_and_asks_nobody_else_anything() 
     });
     assert_eq!(answers.count(), 32_768);
     // All are forgotten when they are answered.
-    let said = case.hear(READER, Message::ReadIndex { id: 1 });
+    let said = hear(&mut case, READER, Message::ReadIndex { id: 1 });
     let is_reply = |output: &Output| match output {
         Output::Send(_, envelope) => matches!(envelope.message, Message::ReadIndexReply { .. }),
         _ => false,
@@ -451,9 +366,9 @@ fn a_reader_leaves_room_for_the_reads_of_others_and_asks_nobody_else_anything() 
     assert!(said.iter().any(is_reply));
 
     // Whatever becomes of it, only it is asked.
-    case.handle(Input::Bonded(WRITER));
-    case.introduce(WRITER, hello());
-    case.pass(Duration::from_secs(1));
+    case.input(Input::Bonded(WRITER));
+    introduce(&mut case, WRITER, hello());
+    case.advance(Duration::from_secs(1));
     for incarnation in 10..200 {
         let envelope = Envelope {
             from: Incarnation::from_bytes([incarnation / 2; 16]),
@@ -461,9 +376,9 @@ fn a_reader_leaves_room_for_the_reads_of_others_and_asks_nobody_else_anything() 
                 boot: 0,
                 id: u64::from(incarnation),
             },
-            ..envelope(Message::Hello(Box::new(hello())))
+            ..envelope(&case, READER, generation, Message::Hello(Box::new(hello())))
         };
-        for output in case.handle(Input::Message(READER, envelope)) {
+        for output in case.input(Input::Message(READER, envelope)) {
             if let Output::Send(peer, envelope) = output
                 && matches!(envelope.message, Message::Hello(_))
             {

@@ -1,58 +1,46 @@
 //! What the campaign has found.
 
-use bytes::Bytes;
 use smalti_base::Machine;
 use smalti_base::time::Duration;
 
-use super::smoke::{Cluster, peer};
+use super::Net;
 use crate::testing::without_decider;
 use crate::*;
 
-fn execute(cluster: &mut Cluster, n: usize, call: u64) {
-    let command = Bytes::from(call.to_string());
-    cluster.input(n, Input::Execute(CallId(call), command));
-}
-
 #[test]
 fn a_peer_that_has_forgotten_who_we_are_is_told_again() {
-    let mut cluster = Cluster::new(3, without_decider());
+    let mut cluster = Net::new(3, without_decider());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
     let other = (leader + 1) % 3;
     // The bond is made anew, and the other end learns nothing of it.
-    cluster.input(leader, Input::Bonded(peer(other)));
+    cluster.bond(leader, other);
     cluster.run(Duration::from_secs(1));
-    execute(&mut cluster, other, 1);
+    cluster.execute(other, 1);
     cluster.run(Duration::from_secs(1));
-    assert_eq!(cluster.done.len(), 1, "{:?}", cluster.done);
+    assert_eq!(cluster.hooks.calls.len(), 1, "{:?}", cluster.hooks.calls);
 }
 
 #[test]
 fn a_leader_that_hands_over_waits_with_its_own_commands() {
-    let mut cluster = Cluster::new(3, without_decider());
+    let mut cluster = Net::new(3, without_decider());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
-    execute(&mut cluster, leader, 1);
+    cluster.execute(leader, 1);
     cluster.run(Duration::from_millis(100));
     for other in 0..3 {
-        cluster.cut.push((other, leader));
+        cluster.cut.insert((other, leader));
     }
-    execute(&mut cluster, leader, 2);
+    cluster.execute(leader, 2);
     cluster.run(Duration::from_millis(1_500));
     cluster.input(leader, Input::TransferLeadership);
     // What is due again cannot be sent: time passes all the same.
+    let deadline = |cluster: &Net| cluster.machine(leader).unwrap().poll_timeout().unwrap();
     for _ in 0..100 {
-        let machine = cluster.nodes[leader].as_mut().unwrap();
-        let (at, _) = machine.poll_timeout().unwrap();
-        cluster.now = cluster.now.max(at);
-        machine.handle_timeout(cluster.now);
-        cluster.drain(leader);
+        let (at, _) = deadline(&cluster);
+        cluster.fire(at, leader);
     }
-    let (at, reason) = cluster.nodes[leader]
-        .as_ref()
-        .unwrap()
-        .poll_timeout()
-        .unwrap();
+    let (at, reason) = deadline(&cluster);
     assert!(
         at > cluster.now,
         "{reason} at {at}, and it is {}",
@@ -67,41 +55,18 @@ fn what_as_many_as_expected_have_accepted_needs_no_more_than_a_majority() {
         creation: CreationRule::Expect(3),
         ..without_decider()
     };
-    let mut cluster = Cluster::new(3, config);
+    let mut cluster = Net::new(3, config);
     cluster.run(Duration::from_secs(5));
-    execute(&mut cluster, 0, 1);
+    cluster.execute(0, 1);
     cluster.run(Duration::from_secs(1));
-    assert_eq!(cluster.done.len(), 1, "{:?}", cluster.done);
+    assert_eq!(cluster.hooks.calls.len(), 1, "{:?}", cluster.hooks.calls);
     // All crash, and one of them for good.
-    let recovered: Vec<Recovered> = (0..2)
-        .map(|n| {
-            let machine = cluster.nodes[n].as_ref().unwrap();
-            let status = machine.status();
-            let indexes = 1..=status.last.index.0;
-            let entries = indexes.map(|index| machine.entry(Index(index)).unwrap().clone());
-            Recovered {
-                hard_state: HardState {
-                    incarnation: status.me.incarnation,
-                    boot: 1,
-                    runs: Runs::NONE,
-                    generation: status.generation,
-                    term: status.term,
-                    vote: status.leader,
-                    seals: Default::default(),
-                },
-                snapshot: None,
-                entries: entries.collect(),
-            }
-        })
-        .collect();
-    cluster.nodes.iter_mut().for_each(|node| *node = None);
-    for (n, recovered) in recovered.into_iter().enumerate() {
-        cluster.start_with(n, 10 + n as u64, Some(recovered));
-    }
+    (0..3).for_each(|n| cluster.crash(n, 0));
+    (0..2).for_each(|n| cluster.join(n, 10 + n as u64));
     cluster.run(Duration::from_secs(10));
-    execute(&mut cluster, 0, 2);
+    cluster.execute(0, 2);
     cluster.run(Duration::from_secs(2));
-    assert_eq!(cluster.done.len(), 2, "{:?}", cluster.done);
+    assert_eq!(cluster.hooks.calls.len(), 2, "{:?}", cluster.hooks.calls);
 }
 
 #[test]
@@ -111,7 +76,7 @@ fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
         log_window: 0,
         ..without_decider()
     };
-    let mut cluster = Cluster::new(3, config);
+    let mut cluster = Net::new(3, config);
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
     // It goes on alone, with entries that no other will have.
@@ -120,21 +85,21 @@ fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
     }
     let mut call = 0;
     for _ in 0..40 {
-        execute(&mut cluster, leader, call);
+        cluster.execute(leader, call);
         call += 1;
     }
     cluster.run(Duration::from_secs(6));
-    let next = cluster.nodes.iter().position(|node| {
-        let status = node.as_ref().unwrap().status();
+    let next = (0..3).find(|n| {
+        let status = cluster.status(*n);
         status.role == Role::Leader && status.term > Term(1)
     });
     let next = next.unwrap();
-    let kept = |cluster: &Cluster| cluster.nodes[next].as_ref().unwrap().status().kept_from;
-    let status = cluster.nodes[leader].as_ref().unwrap().status();
+    let kept = |cluster: &Net| cluster.status(next).kept_from;
+    let status = cluster.status(leader);
     let (shared, last) = (status.commit, status.last.index);
     // The other leader's log comes to begin within what the first has to itself.
     while kept(&cluster) <= shared.next() {
-        execute(&mut cluster, next, call);
+        cluster.execute(next, call);
         call += 1;
         cluster.run(Duration::from_millis(1));
     }
@@ -146,12 +111,12 @@ fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
 
 #[test]
 fn a_member_that_has_left_says_nothing_more() {
-    let mut cluster = Cluster::new(4, without_decider());
+    let mut cluster = Net::new(4, without_decider());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
     let leaver = (leader + 1) % 4;
     cluster.input(leaver, Input::Leave);
     cluster.run(Duration::from_secs(30));
-    let status = cluster.nodes[leaver].as_ref().unwrap().status();
+    let status = cluster.status(leaver);
     assert_eq!(status.role, Role::Stopped, "{status:?}");
 }

@@ -1,12 +1,9 @@
 //! Members that do not reach the leader go on by one that does, and nothing else is passed on.
 
-use bytes::Bytes;
-use smalti_base::Machine;
-use smalti_base::id::{Digest, Incarnation, PeerId};
-use smalti_base::time::{Duration, Instant};
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::time::Duration;
 
-use super::smoke::{Cluster, peer};
-use super::{hello, machine};
+use super::{Net, envelope, hear_in, hello, single};
 use crate::testing::without_decider;
 use crate::*;
 
@@ -29,27 +26,26 @@ const NETWORKS: [(&str, usize, Cuts); 6] = [
 
 /// Lets `cuts` come true among members whose places are turned by `turn`, and has each write and read.
 fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
-    let mut cluster = Cluster::new(count, without_decider());
+    let mut cluster = Net::new(count, without_decider());
     cluster.run(Duration::from_secs(8));
     let place = |it: usize| (it + turn) % count;
     for (one, other) in cuts.iter().map(|(one, other)| (place(*one), place(*other))) {
         for (from, to) in [(one, other), (other, one)] {
-            cluster.cut.push((from, to));
-            cluster.input(from, Input::Unbonded(peer(to)));
+            cluster.cut.insert((from, to));
+            cluster.unbond(from, to);
         }
     }
     // A leader that reaches no majority is replaced first.
     cluster.run(Duration::from_secs(12));
     for n in 0..count {
-        let command = Bytes::from(vec![n as u8]);
-        cluster.input(n, Input::Execute(CallId(n as u64), command));
+        cluster.execute(n, n as u64);
         cluster.input(n, Input::Read(ReadId(n as u64)));
     }
     cluster.run(Duration::from_secs(2));
-    assert_eq!(cluster.done.len(), count, "{name} turned by {turn}");
-    assert_eq!(cluster.reads.len(), count, "{name} turned by {turn}");
+    assert_eq!(cluster.hooks.calls.len(), count, "{name} turned by {turn}");
+    assert_eq!(cluster.hooks.reads, count, "{name} turned by {turn}");
     let leader = cluster.leader();
-    let term = |cluster: &Cluster| cluster.nodes[0].as_ref().map(|it| it.status().term);
+    let term = |cluster: &Net| cluster.status(0).term;
     let before = term(&cluster);
     cluster.run(Duration::from_secs(60));
     assert_eq!(
@@ -89,30 +85,18 @@ fn passed_on(
     message: Message,
     later: Duration,
 ) -> (Option<(PeerId, Option<Relay>)>, bool) {
-    let mut machine = machine();
-    let to = Some(machine.status().me.incarnation);
-    let envelope = |from: u8, message| Envelope {
-        from: Incarnation::from_bytes([from; 16]),
-        run: Run::default(),
-        to,
-        generation: Some(Generation(Digest::of(
-            if from == ELSEWHERE { "another" } else { "one" },
-            &[],
-        ))),
-        relay: None,
-        message,
+    let mut member = single();
+    let generation = |from: u8| {
+        let name = if from == ELSEWHERE { "another" } else { "one" };
+        Some(Generation(Digest::of(name, &[])))
     };
-    let now = Instant::ZERO;
     for n in [LEADER, FOLLOWER, READER, ELSEWHERE] {
-        machine.handle(
-            now,
-            match n {
-                READER => Input::BondedReader(id(n)),
-                _ => Input::Bonded(id(n)),
-            },
-        );
+        member.input(match n {
+            READER => Input::BondedReader(id(n)),
+            _ => Input::Bonded(id(n)),
+        });
         let hello = Message::Hello(Box::new(hello()));
-        machine.handle(now, Input::Message(id(n), envelope(n, hello)));
+        hear_in(&mut member, id(n), hello, generation(n));
     }
     let append = Message::Append(Append {
         term: Term(1),
@@ -122,17 +106,16 @@ fn passed_on(
         kept_from: Index(1),
         round: 1,
     });
-    machine.handle(now, Input::Message(id(LEADER), envelope(LEADER, append)));
-    while machine.poll_output().is_some() {}
-    assert_eq!(machine.status().leader.map(|it| it.peer), Some(id(LEADER)));
-    let relay = Some(relay);
+    hear_in(&mut member, id(LEADER), append, generation(LEADER));
+    let leader = member.machine.status().leader;
+    assert_eq!(leader.map(|it| it.peer), Some(id(LEADER)));
     let envelope = Envelope {
-        relay,
-        ..envelope(from, message)
+        relay: Some(relay),
+        ..envelope(&member, id(from), generation(from), message)
     };
-    machine.handle(now + later, Input::Message(id(from), envelope));
+    member.now += later;
     let (mut passed, mut is_shut_out) = (None, false);
-    while let Some(output) = machine.poll_output() {
+    for output in member.input(Input::Message(id(from), envelope)) {
         match output {
             Output::Send(to, envelope) if envelope.relay.is_some() => {
                 passed = Some((to, envelope.relay));

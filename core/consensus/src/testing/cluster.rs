@@ -1,0 +1,285 @@
+//! A group in which the test controls every delivery, disk sync and timeout.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use smalti_base::Machine;
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
+
+use super::{
+    Boot, Envelope, GroupMachine, Harness, Input, Ledger, Node, Output, Recorded, Reply,
+    RestoreError, StorageError,
+};
+
+/// The maximum number of outputs of one step.
+const OUTPUTS_MAX: usize = 4_096;
+
+/// Returns the peer id of a node in a [`Cluster`]. Nodes are numbered from 0.
+#[must_use]
+pub const fn peer(node: usize) -> PeerId {
+    PeerId::from_bytes([node as u8 + 1; 32])
+}
+
+/// Returns the node that has this [`peer`] id.
+#[must_use]
+pub fn node_of(peer: &PeerId) -> usize {
+    usize::from(peer.as_bytes()[0]) - 1
+}
+
+/// A message in flight.
+#[derive(Clone, Debug)]
+pub struct Packet {
+    /// The sending node.
+    pub from: usize,
+    /// The receiving node.
+    pub to: usize,
+    /// The message.
+    pub envelope: Envelope,
+}
+
+/// Callbacks with which a test observes and influences a [`Cluster`].
+pub trait Hooks<S: Recorded> {
+    /// Called in every step, before the first output.
+    fn step(&mut self, _now: Instant, _machine: &GroupMachine<S>) {}
+
+    /// Called for every output, before the cluster checks and performs it.
+    fn output(&mut self, _machine: &GroupMachine<S>, _output: &Output, _ledger: &mut Ledger) {}
+
+    /// Puts a message in flight. An implementation may also modify or drop the message.
+    fn send(&mut self, packet: Packet, wire: &mut VecDeque<Packet>) {
+        wire.push_back(packet);
+    }
+
+    /// Returns whether the writes of a node become durable at the end of each step. If not, the
+    /// test must call [`Cluster::sync`].
+    fn syncs_immediately(&self, _node: usize) -> bool {
+        true
+    }
+
+    /// Returns the next input that the test has for a node. Called after every step.
+    fn poll_input(&mut self) -> Option<(usize, Input)> {
+        None
+    }
+}
+
+/// The state machines of a group, with their [`Harness`], a clock and the messages in flight.
+///
+/// Like a real network, the cluster ignores inputs and messages for a node that is down.
+///
+/// # Panics
+/// Every method that runs a state machine panics if it detects a safety violation.
+pub struct Cluster<S: Recorded, H> {
+    /// The time on all nodes.
+    pub now: Instant,
+    /// The disks and the safety checks.
+    pub harness: Harness,
+    /// The messages in flight, oldest first.
+    pub wire: VecDeque<Packet>,
+    /// The callbacks of the test.
+    pub hooks: H,
+    machines: BTreeMap<usize, GroupMachine<S>>,
+}
+
+impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
+    /// Creates a cluster without nodes.
+    #[must_use]
+    pub const fn new(harness: Harness, hooks: H) -> Self {
+        Self {
+            now: Instant::ZERO,
+            harness,
+            wire: VecDeque::new(),
+            hooks,
+            machines: BTreeMap::new(),
+        }
+    }
+
+    /// Returns a node that has been started at least once.
+    #[must_use]
+    pub fn node(&self, node: usize) -> &Node {
+        self.harness.node(&peer(node))
+    }
+
+    /// Returns a node for modification. Adds the node if it has never been started.
+    pub fn node_mut(&mut self, node: usize) -> &mut Node {
+        self.harness.add(peer(node))
+    }
+
+    /// Returns the state machine of a node, or `None` if the node is down.
+    #[must_use]
+    pub fn machine(&self, node: usize) -> Option<&GroupMachine<S>> {
+        self.machines.get(&node)
+    }
+
+    /// Returns whether a node is running. Its state machine may have stopped.
+    #[must_use]
+    pub fn is_up(&self, node: usize) -> bool {
+        self.machines.contains_key(&node)
+    }
+
+    /// Returns the running nodes in ascending order.
+    #[must_use]
+    pub fn running(&self) -> Vec<usize> {
+        self.machines.keys().copied().collect()
+    }
+
+    /// Starts the node with the [`peer`] id in `boot`. The node has no bonds.
+    ///
+    /// # Errors
+    /// Fails if the contents of the disk are incompatible with `boot`. The node stays down.
+    pub fn start(&mut self, boot: Boot<S>) -> Result<(), RestoreError> {
+        let node = node_of(&boot.identity.peer);
+        assert!(!self.is_up(node), "node {node} is already running");
+        let machine = self.harness.start(self.now, boot)?;
+        self.machines.insert(node, machine);
+        self.drain(node);
+        Ok(())
+    }
+
+    /// Crashes a node without notifying its peers. The oldest `kept` unsynced writes survive.
+    pub fn crash(&mut self, node: usize, kept: usize) {
+        if self.machines.remove(&node).is_some() {
+            self.harness.crash(&peer(node), kept);
+        }
+    }
+
+    /// Notifies `node` of a new bond with `other`.
+    pub fn bond(&mut self, node: usize, other: usize) {
+        let input = match self.node_mut(other).is_read_only {
+            true => Input::BondedReader(peer(other)),
+            false => Input::Bonded(peer(other)),
+        };
+        self.input(node, input);
+    }
+
+    /// Notifies `node` that its bond with `other` has ended.
+    pub fn unbond(&mut self, node: usize, other: usize) {
+        self.input(node, Input::Unbonded(peer(other)));
+    }
+
+    /// Bonds a node with all other running nodes, in both directions.
+    pub fn connect(&mut self, node: usize) {
+        for other in self.running().into_iter().filter(|other| *other != node) {
+            self.bond(node, other);
+            self.bond(other, node);
+        }
+    }
+
+    /// Notifies all running nodes that their bond with a crashed node has ended.
+    pub fn disconnect(&mut self, crashed: usize) {
+        for node in self.running() {
+            self.unbond(node, crashed);
+        }
+    }
+
+    /// Runs one step of a node with a single input.
+    pub fn input(&mut self, node: usize, input: Input) {
+        self.inputs(node, [input]);
+    }
+
+    /// Runs one step of a node, which handles all inputs before it emits any output.
+    pub fn inputs(&mut self, node: usize, inputs: impl IntoIterator<Item = Input>) {
+        if let Some(machine) = self.machines.get_mut(&node) {
+            for input in inputs {
+                self.harness.input(&peer(node), &input);
+                machine.handle(self.now, input);
+            }
+            self.drain(node);
+        }
+    }
+
+    /// Delivers a message, which the caller has removed from the wire or made up.
+    pub fn deliver(&mut self, Packet { from, to, envelope }: Packet) {
+        let Some(former) = &self.node_mut(to).former else {
+            return self.input(to, Input::Message(peer(from), envelope));
+        };
+        if let Reply::Say(reply) = former.hear(&envelope) {
+            let (from, to, envelope) = (to, from, *reply);
+            self.post(Packet { from, to, envelope });
+        }
+    }
+
+    /// Makes up to `count` of a node's oldest writes durable, and notifies the node.
+    pub fn sync(&mut self, node: usize, count: usize) {
+        if let Some(input) = self.node_mut(node).disk.sync(count) {
+            self.input(node, input);
+        }
+    }
+
+    /// Fails the disk of a node, and notifies the node. The oldest `kept` unsynced writes survive.
+    pub fn fail_disk(&mut self, node: usize, kept: usize) {
+        let error = StorageError::Full { doing: "writing" };
+        let input = self.node_mut(node).disk.fail(kept, error);
+        self.input(node, input);
+    }
+
+    /// Returns the deadline of every running node that has one, with the node.
+    pub fn deadlines(&self) -> impl Iterator<Item = (Instant, usize)> {
+        let machines = self.machines.iter();
+        machines.filter_map(|(node, machine)| Some((machine.poll_timeout()?.0, *node)))
+    }
+
+    /// Advances the clock to `at` if that is later, and runs the expired timers of one node.
+    pub fn fire(&mut self, at: Instant, node: usize) {
+        self.now = self.now.max(at);
+        if let Some(machine) = self.machines.get_mut(&node) {
+            machine.handle_timeout(self.now);
+            self.drain(node);
+        }
+    }
+
+    /// Checks that every running node has the acknowledged commands up to its applied index.
+    pub fn check_acknowledged(&mut self) {
+        for machine in self.machines.values() {
+            self.harness.check_acknowledged(machine);
+        }
+    }
+
+    /// Runs a step for each input that [`Hooks::poll_input`] returns.
+    pub fn poll_hooks(&mut self) {
+        while let Some((node, input)) = self.hooks.poll_input() {
+            self.input(node, input);
+        }
+    }
+
+    fn post(&mut self, packet: Packet) {
+        self.hooks.send(packet, &mut self.wire);
+    }
+
+    /// Performs the outputs of a step, checks the step, and runs the steps that follow from it.
+    fn drain(&mut self, node: usize) {
+        let machine = self.machines.get_mut(&node).expect("the node is running");
+        let mut violators = BTreeSet::new();
+        let mut count = 0;
+        self.hooks.step(self.now, machine);
+        while let Some(output) = machine.poll_output() {
+            count += 1;
+            assert!(count <= OUTPUTS_MAX, "a step has too many outputs");
+            let ledger = &mut self.harness.ledger;
+            self.hooks.output(machine, &output, ledger);
+            self.harness.output(&peer(node), &output);
+            match output {
+                Output::Send(to, envelope) => {
+                    let (from, to) = (node, node_of(&to));
+                    let packet = Packet { from, to, envelope };
+                    self.hooks.send(packet, &mut self.wire);
+                }
+                Output::Overstepped(other) => {
+                    violators.insert(node_of(&other));
+                }
+                _ => {}
+            }
+        }
+        self.harness.begin_check(machine);
+        self.harness.finish_check(machine);
+        if self.hooks.syncs_immediately(node) {
+            self.sync(node, usize::MAX);
+        }
+        for other in violators {
+            let link = [(node, other), (other, node)];
+            self.wire.retain(|it| !link.contains(&(it.from, it.to)));
+            self.unbond(node, other);
+            self.unbond(other, node);
+        }
+        self.poll_hooks();
+    }
+}

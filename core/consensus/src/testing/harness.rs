@@ -1,0 +1,278 @@
+//! Runs the nodes of a group and reports everything that they do to the ledger.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
+
+use super::{
+    Access, Boot, CallId, Event, Expected, GroupMachine, Image, Input, Ledger, Member, Node,
+    Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, Seen, StopReason,
+    StorageClass, Version, is_in_order,
+};
+
+/// The behaviour that a test expects of its members. It determines which checks apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Members {
+    /// All members follow the protocol and have compatible options.
+    Compatible,
+    /// All members follow the protocol, but a member may stop because its options differ.
+    Misconfigured,
+    /// Members may send arbitrary messages, so only checks that concern a single node apply.
+    Byzantine,
+}
+
+/// The nodes of a group, and the safety checks across them.
+///
+/// The harness does not own the state machines, because the simulator's event loop must own them.
+/// Tests outside the simulator use a [`Cluster`](super::Cluster), which makes the calls below.
+///
+/// For each step of a node, call [`input`](Self::input) for every input,
+/// [`output`](Self::output) for every output, and then [`begin_check`](Self::begin_check) and
+/// [`finish_check`](Self::finish_check).
+///
+/// # Panics
+/// Every method panics if it detects a safety violation, or if a peer was never added or started.
+#[derive(Debug)]
+pub struct Harness {
+    /// The history of the group.
+    pub ledger: Ledger,
+    members: Members,
+    nodes: BTreeMap<PeerId, Node>,
+}
+
+impl Harness {
+    /// Creates a harness without nodes.
+    #[must_use]
+    pub fn new(expected: Expected, members: Members) -> Self {
+        Self {
+            ledger: Ledger::new(expected),
+            members,
+            nodes: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a node that is down and has an empty disk, unless the node exists.
+    pub fn add(&mut self, peer: PeerId) -> &mut Node {
+        self.nodes.entry(peer).or_default()
+    }
+
+    /// Returns a node.
+    #[must_use]
+    pub fn node(&self, peer: &PeerId) -> &Node {
+        &self.nodes[peer]
+    }
+
+    /// Returns a node for modification.
+    pub fn node_mut(&mut self, peer: &PeerId) -> &mut Node {
+        self.parts(peer).0
+    }
+
+    /// Returns all nodes, including those that are down.
+    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.values()
+    }
+
+    /// Starts a node from the contents of its disk, and returns its state machine.
+    ///
+    /// # Errors
+    /// Fails if the contents of the disk are incompatible with `boot`. The node stays down.
+    pub fn start<S: Recorded>(
+        &mut self,
+        now: Instant,
+        boot: Boot<S>,
+    ) -> Result<GroupMachine<S>, RestoreError> {
+        let node = self.add(boot.identity.peer);
+        node.starts += 1;
+        node.is_durable = boot.config.storage == StorageClass::Durable;
+        node.is_read_only = matches!(boot.access, Access::Reader | Access::Impostor);
+        node.seen = Seen::new(node.starts);
+        node.seen.reads_only = node.is_read_only;
+        let machine = boot.build(now, node.disk.image.recovered())?;
+        node.disk.image.is_found(&machine);
+        Ok(machine)
+    }
+
+    /// Crashes a node. The oldest `kept` unsynced writes survive.
+    ///
+    /// If the crash interrupts a step, returns the calls that completed in that step. The ledger
+    /// has not checked them, because it has not seen the step.
+    pub fn crash(&mut self, peer: &PeerId, kept: usize) -> Vec<(Bytes, Outcome)> {
+        let node = self.node_mut(peer);
+        let mut crashed = std::mem::take(node);
+        crashed.disk.crash(kept);
+        node.disk = crashed.disk;
+        node.starts = crashed.starts;
+        node.is_durable = crashed.is_durable;
+        node.is_read_only = crashed.is_read_only;
+        crashed.ended
+    }
+
+    /// Replaces the contents of a disk with an earlier copy.
+    pub fn roll_back(&mut self, peer: PeerId, image: Image) {
+        if let Some(state) = image.hard_state() {
+            let incarnation = state.incarnation;
+            self.ledger.forgets(Member { peer, incarnation });
+        }
+        self.node_mut(&peer).disk.image = image;
+    }
+
+    /// Records an input before the state machine receives it. Only requests from applications and
+    /// operators are relevant.
+    pub fn input(&mut self, peer: &PeerId, input: &Input) {
+        let (node, ledger) = self.parts(peer);
+        match input {
+            Input::Execute(call, command) => {
+                node.calls.insert(*call, command.clone());
+            }
+            Input::ExecuteMany(first, commands) => {
+                let commands = commands.iter().flatten().map(Bytes::copy_from_slice);
+                node.calls.extend((first.0..).map(CallId).zip(commands));
+            }
+            Input::Read(read) => {
+                node.reads.insert(*read, ledger.floor());
+            }
+            Input::Leave | Input::Depart => ledger.leaves(*peer),
+            Input::Remove(voter) => ledger.removes(*voter),
+            _ => {}
+        }
+    }
+
+    /// Checks an output, and queues it on the node's disk if it is a write.
+    pub fn output(&mut self, peer: &PeerId, output: &Output) {
+        if let Output::Overstepped(other) = output {
+            let is_read_only = self.node(other).is_read_only;
+            assert!(is_read_only, "{peer} disconnects the writer {other}");
+        }
+        let members = self.members;
+        let is_honest = members != Members::Byzantine;
+        let (node, ledger) = self.parts(peer);
+        assert!(
+            !node.is_stopped() || is_allowed_after_stop(output),
+            "{peer} has stopped, but emits {output:?}"
+        );
+        match output {
+            Output::Send(to, envelope) if is_honest => {
+                ledger.says((*peer, node.starts), *to, envelope, node.durable());
+            }
+            Output::Persist(id, write) => {
+                assert!(node.is_durable, "{peer} is volatile, but writes {write:?}");
+                if is_honest {
+                    node.disk.check_promises(*id, write);
+                    if let Some(manifest) = &write.snapshot {
+                        ledger.snapshot(manifest);
+                    }
+                }
+                node.disk.write(*id, (**write).clone());
+            }
+            Output::Event(Event::Discarded(discarded)) if is_honest => {
+                ledger.discarded(discarded, node.is_read_only);
+            }
+            Output::Event(Event::Recovered(recovery)) if is_honest => ledger.recovered(recovery),
+            Output::Ended(..) => {
+                for (call, outcome) in output.completions() {
+                    let Some(command) = node.calls.remove(&call) else {
+                        panic!("{peer} completes {call:?}, which is not pending: {outcome:?}");
+                    };
+                    node.ended.push((command, outcome));
+                }
+            }
+            Output::ReadReady(read, _) | Output::ReadFailed(read, _) => {
+                let Some(floor) = node.reads.remove(read) else {
+                    panic!("{peer} completes {read:?}, which is not pending");
+                };
+                if let Output::ReadReady(_, version) = output {
+                    node.ready.push((*read, *version, floor));
+                }
+            }
+            Output::Stopped(reason) => {
+                stop(node, ledger, members, reason);
+                node.stopped = Some(reason.clone());
+            }
+            Output::Send(..) | Output::Event(_) | Output::State(_) | Output::Overstepped(_) => {}
+        }
+    }
+
+    /// Begins to check a step after all its outputs. Resets [`Node::seen`] if the member has
+    /// changed its incarnation or generation.
+    ///
+    /// Until [`finish_check`](Self::finish_check), the caller can compare the state machine with
+    /// `seen` to find the changes of this step.
+    pub fn begin_check<S: Recorded>(&mut self, machine: &GroupMachine<S>) {
+        let status = machine.status();
+        if self.members == Members::Byzantine {
+            is_in_order(&status);
+        } else {
+            let (node, ledger) = self.parts(&status.me.peer);
+            ledger.meets(&status, &mut node.seen);
+        }
+    }
+
+    /// Checks a step and updates [`Node::seen`]. Returns the reads that became ready in the step.
+    pub fn finish_check<S: Recorded>(
+        &mut self,
+        machine: &GroupMachine<S>,
+    ) -> Vec<(ReadId, Version)> {
+        let peer = machine.status().me.peer;
+        let node = self.node_mut(&peer);
+        let ended = std::mem::take(&mut node.ended);
+        let ready = std::mem::take(&mut node.ready);
+        if self.members != Members::Byzantine {
+            let mut seen = std::mem::take(&mut self.node_mut(&peer).seen);
+            let disk = |peer: &PeerId| self.nodes.get(peer)?.durable();
+            self.ledger.step(machine, &mut seen, disk);
+            for (command, outcome) in &ended {
+                self.ledger.ended(&seen, command, outcome);
+            }
+            for (_, version, floor) in &ready {
+                self.ledger.read(machine, &mut seen, version, floor);
+            }
+            self.node_mut(&peer).seen = seen;
+        }
+        ready.into_iter().map(|(id, at, _)| (id, at)).collect()
+    }
+
+    /// Checks a member against the commands that were acknowledged since its last step.
+    pub(super) fn check_acknowledged<S: Recorded>(&mut self, machine: &GroupMachine<S>) {
+        let (node, ledger) = self.parts(&machine.status().me.peer);
+        ledger.keeps_acknowledged(machine, &mut node.seen);
+    }
+
+    fn parts(&mut self, peer: &PeerId) -> (&mut Node, &mut Ledger) {
+        let node = self.nodes.get_mut(peer).expect("the node was added");
+        (node, &mut self.ledger)
+    }
+}
+
+/// Checks that a node has a valid reason to stop, and erases its disk if it has left the group.
+fn stop(node: &mut Node, ledger: &mut Ledger, members: Members, reason: &StopReason) {
+    match reason {
+        StopReason::Left => {
+            node.disk.erase();
+            if let Some(me) = node.seen.me {
+                ledger.has_left(me);
+            }
+        }
+        StopReason::Storage(error) => assert!(
+            node.disk.has_failed(),
+            "a node stops although its disk has not failed: {error}"
+        ),
+        StopReason::Snapshot(_) | StopReason::Differs(_) => assert!(
+            members != Members::Compatible,
+            "a node stops although all members are compatible: {reason:?}"
+        ),
+    }
+}
+
+/// Returns whether a stopped state machine may emit `output`. It may only fail requests.
+fn is_allowed_after_stop(output: &Output) -> bool {
+    match output {
+        Output::Ended(_, outcome) => matches!(
+            outcome,
+            Outcome::Rejected(Rejection::Stopped) | Outcome::Unknown | Outcome::GivenUp
+        ),
+        Output::ReadFailed(_, error) => *error == ReadError::Stopped,
+        _ => false,
+    }
+}

@@ -1,0 +1,146 @@
+//! The start parameters of a node, and the state that surrounds its `GroupMachine`.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Instant;
+
+use super::{
+    CallId, Config, Disk, Floor, Former, GroupMachine, Identity, Image, LeadershipPreference,
+    Outcome, RULES_RELEASE, ReadId, Recovered, RestoreError, Seen, StateMachine, StopReason,
+    Version, WriteKey,
+};
+
+/// The write permission of a node.
+#[derive(Clone, Default)]
+pub enum Access {
+    /// The node may write, and the group has no write key.
+    #[default]
+    Open,
+    /// The node knows the write key.
+    Writer(WriteKey),
+    /// The node is read-only.
+    Reader,
+    /// The node behaves like a writer, but cannot prove to its peers that it may write.
+    Impostor,
+}
+
+/// The parameters for one start of a node.
+pub struct Boot<S> {
+    /// The group, the peer id and the leadership preference.
+    pub identity: Identity,
+    /// The group configuration.
+    pub config: Config,
+    /// The initial application state.
+    pub state: S,
+    /// The source of randomness. It must differ from that of every earlier start of the node.
+    pub rng: ChaCha8Rng,
+    /// The latest release of the group's rules that the node supports.
+    pub release: u16,
+    /// The write permission.
+    pub access: Access,
+}
+
+impl<S: StateMachine> Boot<S> {
+    /// Creates the parameters for an ordinary member of the current release.
+    #[must_use]
+    pub const fn new(
+        group: GroupId,
+        peer: PeerId,
+        config: Config,
+        state: S,
+        rng: ChaCha8Rng,
+    ) -> Self {
+        Self {
+            identity: Identity {
+                group,
+                peer,
+                preference: LeadershipPreference::Normal,
+            },
+            config,
+            state,
+            rng,
+            release: RULES_RELEASE,
+            access: Access::Open,
+        }
+    }
+
+    /// Creates the state machine.
+    ///
+    /// # Errors
+    /// Fails if `recovered` is inconsistent, or incompatible with the state or the release.
+    pub fn build(
+        self,
+        now: Instant,
+        recovered: Option<Recovered>,
+    ) -> Result<GroupMachine<S>, RestoreError> {
+        let machine = GroupMachine::of_release(
+            self.release,
+            now,
+            self.identity,
+            self.config,
+            recovered,
+            self.state,
+            self.rng,
+        )?;
+        Ok(match self.access {
+            Access::Open | Access::Impostor => machine,
+            Access::Writer(key) => machine.writing_with(key),
+            Access::Reader => machine.reading_only(),
+        })
+    }
+}
+
+/// The state of a node outside its `GroupMachine`: the disk, pending requests and last status.
+#[derive(Debug, Default)]
+pub struct Node {
+    /// The disk, which survives crashes.
+    pub disk: Disk,
+    /// The status after the last step.
+    pub seen: Seen,
+    /// If set, the node has left the group, and this responder handles its messages.
+    pub former: Option<Former>,
+    pub(super) starts: u32,
+    pub(super) is_durable: bool,
+    pub(super) is_read_only: bool,
+    pub(super) stopped: Option<StopReason>,
+    pub(super) calls: BTreeMap<CallId, Bytes>,
+    /// Pending reads, each with the acknowledgements that preceded the request.
+    pub(super) reads: BTreeMap<ReadId, Floor>,
+    /// Results of the current step. The ledger can only check them after it has seen the step.
+    pub(super) ended: Vec<(Bytes, Outcome)>,
+    pub(super) ready: Vec<(ReadId, Version, Floor)>,
+}
+
+impl Node {
+    /// Returns how often the node has been started.
+    #[must_use]
+    pub const fn starts(&self) -> u32 {
+        self.starts
+    }
+
+    /// Returns whether the state machine of the current run has stopped.
+    #[must_use]
+    pub const fn is_stopped(&self) -> bool {
+        self.stopped.is_some()
+    }
+
+    /// Returns whether the node has left the group in its current run.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.stopped == Some(StopReason::Left)
+    }
+
+    /// Returns the durable contents of the disk, or `None` if the node uses volatile storage.
+    #[must_use]
+    pub fn durable(&self) -> Option<&Image> {
+        self.is_durable.then_some(&self.disk.image)
+    }
+
+    /// Returns the calls that have not completed, in ascending order.
+    pub fn pending_calls(&self) -> impl ExactSizeIterator<Item = CallId> {
+        self.calls.keys().copied()
+    }
+}

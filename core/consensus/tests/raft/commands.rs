@@ -1,0 +1,531 @@
+//! Interprets the commands of a script. Only commands deliver messages or advance time.
+
+mod deciding;
+mod trace;
+mod wires;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::SeedableRng;
+use smalti_base::id::{Digest, GroupId, Incarnation};
+use smalti_consensus::keys::WriteKey;
+use smalti_consensus::testing::{
+    Access, Boot, Cluster, Expected, Harness, Image, List, Members, peer,
+};
+use smalti_consensus::{
+    CallId, Config, CreationRule, Index, Input, LeadershipPreference, RULES_RELEASE, ReadId, Role,
+    StorageClass, Surroundings,
+};
+
+use self::trace::{Detail, Trace};
+use self::wires::Pattern;
+use crate::names::{self, Names, name};
+use crate::show::list;
+use crate::words::{number, numbers, time, value};
+
+/// The maximum number of deliveries or timeouts in one command. More indicate a livelock.
+const STEPS_MAX: usize = 200_000;
+
+/// The state of a running script.
+pub(crate) struct Interpreter {
+    cluster: Cluster<List, Trace>,
+    config: Config,
+    /// The latest release of the rules that newly started members support.
+    knows: u16,
+    /// The signature of the application state machine of newly started members.
+    machine: u8,
+    /// The nodes that have been started, each with the last backup of its disk.
+    backups: BTreeMap<usize, Image>,
+    observers: BTreeSet<usize>,
+    /// Messages that stay in flight until `release`.
+    held: Vec<Pattern>,
+    /// Messages that are lost.
+    cut: Vec<Pattern>,
+    shows_hello: bool,
+}
+
+/// The result of a command. An error means that the script is invalid.
+type Carried = Result<(), String>;
+
+impl Interpreter {
+    /// Creates an interpreter without members. The `config` command modifies `config`.
+    pub(crate) fn new(config: Config) -> Self {
+        let expected = Expected {
+            is_one: false,
+            is_canonical: true,
+        };
+        let harness = Harness::new(expected, Members::Misconfigured);
+        Self {
+            cluster: Cluster::new(harness, Trace::default()),
+            config,
+            knows: RULES_RELEASE,
+            machine: 0,
+            backups: BTreeMap::new(),
+            observers: BTreeSet::new(),
+            held: Vec::new(),
+            cut: Vec::new(),
+            shows_hello: false,
+        }
+    }
+
+    /// Returns and clears the trace.
+    pub(crate) fn take_trace(&mut self) -> String {
+        let text = &mut self.cluster.hooks.text;
+        if text.is_empty() {
+            text.push_str("ok\n");
+        }
+        std::mem::take(text)
+    }
+
+    /// Runs one command.
+    pub(crate) fn command(&mut self, line: &str) -> Carried {
+        self.carry_out_command(line)?;
+        self.cluster.check_acknowledged();
+        Ok(())
+    }
+
+    fn carry_out_command(&mut self, line: &str) -> Carried {
+        let mut words: Vec<&str> = line.split_whitespace().collect();
+        let name = words.remove(0);
+        self.cluster.hooks.detail = match name {
+            "run" | "start" | "restart" | "bond" | "unbond" | "hear" | "miss" | "many" => {
+                Detail::Events
+            }
+            _ => Detail::All,
+        };
+        words.retain(|word| match *word {
+            "quiet" => {
+                self.cluster.hooks.detail = Detail::Nothing;
+                false
+            }
+            "full" => {
+                self.cluster.hooks.detail = Detail::All;
+                false
+            }
+            _ => true,
+        });
+        match name {
+            "config" => self.configure(&words),
+            "start" | "restart" => self.start(&words),
+            "crash" => self.crash(&words),
+            "backup" | "restore" => self.keep_image(name, &words),
+            "bond" | "unbond" => self.bond(name, &words),
+            "hear" | "miss" => self.hear(name == "hear", &words),
+            "deliver" | "drop" | "duplicate" => self.deliver_some(name, &words),
+            "flight" => self.show_flight(&words),
+            "hold" => self.add_rule(&words, true),
+            "cut" => self.add_rule(&words, false),
+            "release" => {
+                self.held.clear();
+                Ok(())
+            }
+            "heal" => {
+                self.cut.clear();
+                Ok(())
+            }
+            "hello" => {
+                self.shows_hello = words.first() == Some(&"shown");
+                Ok(())
+            }
+            "stall" | "unstall" | "persist" | "failwrite" => self.disk(name, &words),
+            "settle" => self.settle(),
+            "run" => self.run(&words),
+            "advance" => self.advance(&words),
+            "execute" | "giveup" | "read" => self.calls(name, &words),
+            "many" => self.many(&words),
+            "transfer" | "leave" | "depart" | "recover" | "stop?" => {
+                let input = match name {
+                    "transfer" => Input::TransferLeadership,
+                    "recover" => Input::Recover,
+                    "depart" => Input::Depart,
+                    "stop?" => Input::AskToStop,
+                    _ => Input::Leave,
+                };
+                self.each(&words, |this, node| this.input(node, [input.clone()]))
+            }
+            "remove" => {
+                let [leader, gone] = words[..] else {
+                    return Err("remove takes the leader, and the voter that is gone".to_owned());
+                };
+                let gone = peer(number(gone)?);
+                self.input(number(leader)?, [Input::Remove(gone)])
+            }
+            "answer" => self.each(&words, Self::answer),
+            "decider" => self.command_decider(&words),
+            "surroundings" => self.surroundings(&words),
+            "status" | "log" | "state" | "voters" | "disk" => self.show(name, &words),
+            _ => Err(format!("no command is called {name}")),
+        }
+    }
+
+    /// Calls `act` for each named node, or for all running nodes if none is named.
+    fn each(
+        &mut self,
+        words: &[&str],
+        mut act: impl FnMut(&mut Self, usize) -> Carried,
+    ) -> Carried {
+        let nodes = match words {
+            [] => self.cluster.running(),
+            _ => self.started(words)?,
+        };
+        nodes.into_iter().try_for_each(|node| act(self, node))
+    }
+
+    /// Returns the named nodes. Fails if one of them has never been started.
+    fn started(&self, words: &[&str]) -> Result<Vec<usize>, String> {
+        let nodes = numbers(words)?;
+        match nodes.iter().find(|node| !self.backups.contains_key(node)) {
+            Some(node) => Err(format!("{} was never started", name(*node))),
+            None => Ok(nodes),
+        }
+    }
+
+    /// Runs one step of a node. Fails if the node is down.
+    fn input(&mut self, node: usize, inputs: impl IntoIterator<Item = Input>) -> Carried {
+        self.require_up(node)?;
+        self.cluster.inputs(node, inputs);
+        Ok(())
+    }
+
+    fn require_up(&self, node: usize) -> Carried {
+        let is_up = self.cluster.is_up(node).then_some(());
+        is_up.ok_or_else(|| format!("{} is not up", name(node)))
+    }
+
+    // ---- Members ----
+
+    fn configure(&mut self, words: &[&str]) -> Carried {
+        let config = &mut self.config;
+        for word in words {
+            let (key, value) = word.split_once('=').ok_or("key=value is expected")?;
+            let count = || value.parse::<u64>().map_err(|error| error.to_string());
+            match key {
+                "heartbeat" => config.heartbeat_interval = time(value)?,
+                "heartbeat_jitter" => config.heartbeat_jitter = time(value)?,
+                "max_missed_heartbeats" => config.max_missed_heartbeats = count()? as u32,
+                "election_timeout" => config.election_timeout = time(value)?,
+                "election_timeout_jitter" => config.election_timeout_jitter = time(value)?,
+                "bootstrap_delay" => config.bootstrap_delay = time(value)?,
+                "forward_timeout" => config.forward_timeout = time(value)?,
+                "fetch_batch_size" => config.fetch_batch_size = count()? as u32,
+                "fetch_timeout" => config.fetch_timeout = time(value)?,
+                "snapshot_request_timeout" => config.snapshot_request_timeout = time(value)?,
+                "snapshot_ttl" => config.snapshot_ttl = time(value)?,
+                "query_timeout" => config.query_timeout = time(value)?,
+                "max_voters" => config.max_voters = count()? as u32,
+                "creation" if value == "decider" => config.creation = CreationRule::Decider,
+                "expect" => config.creation = CreationRule::Expect(count()? as u32),
+                "snapshot_interval" => config.snapshot_interval = count()?,
+                "log_window" => config.log_window = count()?,
+                "sessions_max" => config.sessions_max = count()? as u32,
+                "session_bytes_max" => config.session_bytes_max = count()? as u32,
+                "recover_after" => config.recover_after = Some(time(value)?),
+                "storage" if value == "durable" => config.storage = StorageClass::Durable,
+                "storage" if value == "memory" => config.storage = StorageClass::Volatile,
+                "knows" => self.knows = count()? as u16,
+                "machine" => self.machine = count()? as u8,
+                "creation" if value == "any" => config.creation = CreationRule::MayLoseWrites,
+                _ => return Err(format!("{word} is no such value")),
+            }
+        }
+        self.config.validate().map_err(|error| error.to_string())
+    }
+
+    /// Starts members from their disks, and bonds them with all running members unless `apart` is
+    /// set. The words `reader`, `posing` and `writer` select the [`Access`]. A `forging` member
+    /// serves forged state.
+    fn start(&mut self, words: &[&str]) -> Carried {
+        let kinds = ["apart", "observer", "reader", "posing", "writer", "forging"];
+        let [apart, observes, reads, poses, writes, forges] = kinds.map(|it| words.contains(&it));
+        for word in words.iter().filter(|word| !kinds.contains(word)) {
+            let node = number(word)?;
+            if self.cluster.is_up(node) {
+                return Err(format!("{word} is up"));
+            }
+            self.backups.entry(node).or_default();
+            let starts = u64::from(self.cluster.node_mut(node).starts());
+            let rng = ChaCha8Rng::seed_from_u64((node as u64 + 1) * 1_000 + starts + 1);
+            let (group, state) = (GroupId::named("scripts"), List::default());
+            let state = state.called(self.machine);
+            let mut boot = Boot::new(group, peer(node), self.config.clone(), state, rng);
+            boot.release = self.knows;
+            boot.access = match (reads, poses, writes) {
+                (true, ..) => Access::Reader,
+                (_, true, _) => Access::Impostor,
+                (.., true) => Access::Writer(WriteKey::from_bytes([7; 32])),
+                _ => Access::Open,
+            };
+            self.observers.extend(observes.then_some(node));
+            if self.observers.contains(&node) {
+                boot.identity.preference = LeadershipPreference::Observer;
+            }
+            self.cluster.hooks.forgers.remove(&node);
+            self.cluster.hooks.forgers.extend(forges.then_some(node));
+            if let Err(error) = self.cluster.start(boot) {
+                let line = format!("  {word} does not start: {error}");
+                self.cluster.hooks.line(Detail::Events, &line);
+            } else if !apart {
+                self.cluster.connect(node);
+            }
+        }
+        Ok(())
+    }
+
+    /// Crashes members. Unsynced writes are lost, except for the oldest `written=N`.
+    fn crash(&mut self, words: &[&str]) -> Carried {
+        let written = value(words, "written")?.unwrap_or(0);
+        for node in self.started(words)? {
+            self.cluster.crash(node, written);
+            self.cluster.hooks.deciding.forget(self.cluster.now, node);
+            let is_held = |packet: &_| self.held.iter().any(|it| it.fits(packet));
+            self.cluster.wire.retain(|it| it.to != node || is_held(it));
+            self.cluster.disconnect(node);
+        }
+        Ok(())
+    }
+
+    /// Backs up disks, or rolls them back to their backups.
+    fn keep_image(&mut self, command: &str, words: &[&str]) -> Carried {
+        for node in self.started(words)? {
+            if command == "backup" {
+                let image = self.cluster.node(node).disk.image.clone();
+                self.backups.insert(node, image);
+            } else {
+                let image = self.backups[&node].clone();
+                self.cluster.harness.roll_back(peer(node), image);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets a node that has left the group respond as a departed member.
+    fn answer(&mut self, node: usize) -> Carried {
+        let machine = self.cluster.machine(node).ok_or("the node is down")?;
+        if machine.status().role != Role::Stopped {
+            return Err(format!("{} has not left", name(node)));
+        }
+        let former = machine.former(Incarnation::from_bytes([201 + node as u8; 16]));
+        self.cluster.node_mut(node).former = former;
+        Ok(())
+    }
+
+    /// Creates or ends the bonds between all pairs of the named nodes.
+    fn bond(&mut self, command: &str, words: &[&str]) -> Carried {
+        let nodes = numbers(words)?;
+        for (i, one) in nodes.iter().enumerate() {
+            for other in &nodes[i + 1..] {
+                for (node, with) in [(*one, *other), (*other, *one)] {
+                    match command {
+                        "bond" => self.cluster.bond(node, with),
+                        _ => self.cluster.unbond(node, with),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports the named nodes as reachable or unreachable to all others, or with `by=4` to `n4`.
+    fn hear(&mut self, is_heard: bool, words: &[&str]) -> Carried {
+        let by = value(words, "by")?;
+        for node in numbers(words)? {
+            for other in self.cluster.running() {
+                if other != node && by.is_none_or(|by| by == other + 1) {
+                    let input = if is_heard {
+                        Input::Heard
+                    } else {
+                        Input::Silent
+                    };
+                    self.cluster.input(other, input(peer(node)));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    // ---- Disks ----
+
+    fn disk(&mut self, command: &str, words: &[&str]) -> Carried {
+        let count = value(words, "count")?.unwrap_or(usize::MAX);
+        for node in self.started(words)? {
+            match command {
+                "stall" => {
+                    self.cluster.hooks.stalled.insert(node);
+                }
+                "unstall" => {
+                    self.cluster.hooks.stalled.remove(&node);
+                    self.cluster.sync(node, usize::MAX);
+                }
+                "persist" => self.cluster.sync(node, count),
+                _ => {
+                    self.require_up(node)?;
+                    self.cluster.fail_disk(node, 0);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    // ---- Time ----
+
+    /// Advances time on all nodes, and delivers messages.
+    fn run(&mut self, words: &[&str]) -> Carried {
+        self.pass(
+            words.first().ok_or("how long?")?,
+            &self.cluster.running(),
+            true,
+        )
+    }
+
+    /// Advances time without delivering messages. Only the timers of the named nodes expire.
+    fn advance(&mut self, words: &[&str]) -> Carried {
+        let (duration, nodes) = words.split_first().ok_or("how long?")?;
+        self.pass(duration, &numbers(nodes)?, false)
+    }
+
+    fn pass(&mut self, duration: &str, nodes: &[usize], delivers: bool) -> Carried {
+        let until = self.cluster.now + time(duration)?;
+        for _ in 0..STEPS_MAX {
+            if delivers {
+                self.settle()?;
+            }
+            let cluster = &mut self.cluster;
+            let members = cluster.deadlines().filter(|(_, node)| nodes.contains(node));
+            let members = members.map(|(at, node)| (at, Some(node)));
+            let decider = cluster.hooks.deciding.poll_timeout().map(|at| (at, None));
+            match members.chain(decider).min().filter(|(at, _)| *at <= until) {
+                Some((at, Some(node))) => cluster.fire(at, node),
+                Some((at, None)) => {
+                    cluster.now = cluster.now.max(at);
+                    cluster.hooks.deciding.handle_timeout(cluster.now);
+                    cluster.poll_hooks();
+                }
+                None => {
+                    cluster.now = until;
+                    return Ok(());
+                }
+            }
+        }
+        Err("timers expire without end".to_owned())
+    }
+
+    // ---- Calls ----
+
+    fn calls(&mut self, name: &str, words: &[&str]) -> Carried {
+        let (node, rest) = words.split_first().ok_or("who?")?;
+        let node = number(node)?;
+        let mut inputs = Vec::new();
+        for word in rest {
+            inputs.push(match name {
+                "execute" => self.execute(word),
+                "giveup" => {
+                    let mut calls = self.cluster.hooks.calls.iter();
+                    let index = calls.position(|it| it == word).ok_or("no such call")?;
+                    Input::GiveUp(CallId(index as u64 + 1))
+                }
+                _ => {
+                    let reads = &mut self.cluster.hooks.reads;
+                    reads.push((*word).to_owned());
+                    Input::Read(ReadId(reads.len() as u64))
+                }
+            });
+        }
+        self.input(node, inputs)
+    }
+
+    /// A command: its name, or after `name*len` so many bytes.
+    fn execute(&mut self, word: &str) -> Input {
+        let command = match word.split_once('*') {
+            Some((name, len)) => {
+                let len = len.parse().unwrap_or(0);
+                let mut bytes = name.as_bytes().to_vec();
+                bytes.resize(len, b'.');
+                Bytes::from(bytes)
+            }
+            None => Bytes::copy_from_slice(word.as_bytes()),
+        };
+        let calls = &mut self.cluster.hooks.calls;
+        calls.push(command.clone());
+        Input::Execute(CallId(calls.len() as u64), command)
+    }
+
+    /// Commands `x1`, `x2` and so on, each in a turn of its own, all delivered.
+    fn many(&mut self, words: &[&str]) -> Carried {
+        let [node, prefix, count] = words else {
+            return Err("who, what, how many?".to_owned());
+        };
+        let count: u64 = count.parse().map_err(|_| "how many?".to_owned())?;
+        let node = number(node)?;
+        self.cluster.hooks.detail = Detail::Nothing;
+        for i in 1..=count {
+            let input = self.execute(&format!("{prefix}{i}"));
+            self.input(node, [input])?;
+            self.settle()?;
+        }
+        Ok(())
+    }
+
+    fn surroundings(&mut self, words: &[&str]) -> Carried {
+        let (node, rest) = words.split_first().ok_or("who?")?;
+        let surroundings = Surroundings {
+            is_created: rest.contains(&"created"),
+            incomplete: rest.contains(&"incomplete"),
+        };
+        self.input(number(node)?, [Input::Surroundings(surroundings)])
+    }
+
+    // ---- Inspection ----
+
+    fn show(&mut self, what: &str, words: &[&str]) -> Carried {
+        self.each(words, |this, node| {
+            let mut names = std::mem::take(&mut this.cluster.hooks.names);
+            let line = match what {
+                "disk" => this.describe_disk(node),
+                _ => this.describe_member(what, node, &mut names),
+            };
+            this.cluster.hooks.names = names;
+            this.cluster.hooks.line(Detail::All, &line);
+            Ok(())
+        })
+    }
+
+    fn describe_disk(&self, node: usize) -> String {
+        let image = &self.cluster.node(node).disk.image;
+        let mut line = format!("{} log up to {}", name(node), image.last());
+        if let Some(snapshot) = image.recovered().and_then(|it| it.snapshot) {
+            let manifest = snapshot.manifest;
+            let digests: Vec<_> = manifest.chunks.iter().map(Digest::short).collect();
+            let at = names::position(manifest.position);
+            write!(line, ", snapshot {at} {}", digests.join(" ")).expect("a string");
+        }
+        line
+    }
+
+    fn describe_member(&self, what: &str, node: usize, names: &mut Names) -> String {
+        let Some(machine) = self.cluster.machine(node) else {
+            return format!("{} is down", name(node));
+        };
+        let (status, node) = (machine.status(), name(node));
+        match what {
+            "status" => names.status(&status),
+            "state" => format!("{node} {}", list(machine)),
+            "voters" => {
+                let voters = names.members(&status.configuration.voters);
+                match status.role {
+                    Role::Leader => format!("{node} (leads): {voters}"),
+                    _ => format!("{node}: {voters}"),
+                }
+            }
+            _ => {
+                let entries: Vec<_> = (status.kept_from.0..=status.last.index.0)
+                    .filter_map(|index| machine.entry(Index(index)))
+                    .map(|entry| names.entry(entry))
+                    .collect();
+                format!("{node} {}", entries.join(", "))
+            }
+        }
+    }
+}

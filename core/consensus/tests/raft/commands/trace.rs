@@ -1,0 +1,148 @@
+//! Records the outputs of the members as text, and connects them to the bootstrap coordinator.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use smalti_base::time::Instant;
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::testing::{Hooks, Ledger, List, Packet, node_of};
+use smalti_consensus::{CommandsBuilder, Event, Input, Kept, Message, Outcome, Output, Payload};
+
+use super::deciding::Deciding;
+use crate::names::{Names, name};
+use crate::show::{list, text};
+
+/// The verbosity of the trace.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Detail {
+    Nothing,
+    /// Events that an application can observe.
+    Events,
+    /// Events, messages and writes.
+    #[default]
+    All,
+}
+
+/// The hooks of a script.
+#[derive(Default)]
+pub(super) struct Trace {
+    pub(super) text: String,
+    pub(super) detail: Detail,
+    pub(super) names: Names,
+    /// The command of each call, indexed by the call id minus one.
+    pub(super) calls: Vec<Bytes>,
+    /// The name of each read, indexed by the read id minus one.
+    pub(super) reads: Vec<String>,
+    /// Nodes whose writes only become durable with the `persist` command.
+    pub(super) stalled: BTreeSet<usize>,
+    /// Nodes that serve forged state.
+    pub(super) forgers: BTreeSet<usize>,
+    pub(super) deciding: Deciding,
+}
+
+impl Trace {
+    pub(super) fn line(&mut self, detail: Detail, line: &str) {
+        if self.detail >= detail {
+            self.text.push_str(line);
+            self.text.push('\n');
+        }
+    }
+}
+
+impl Hooks<List> for Trace {
+    fn step(&mut self, now: Instant, machine: &GroupMachine<List>) {
+        self.deciding.now = now;
+        self.names.born(machine.status().me);
+    }
+
+    fn output(&mut self, machine: &GroupMachine<List>, output: &Output, ledger: &mut Ledger) {
+        let member = machine.status().me;
+        self.names.born(member);
+        let me = self.names.member(&member);
+        let (detail, line) = match output {
+            Output::Send(..) => return,
+            Output::State(statement) => {
+                return self.states(node_of(&member.peer), statement.clone());
+            }
+            Output::Ended(..) => {
+                for (call, outcome) in output.completions() {
+                    if let Outcome::Applied(version, _) = &outcome {
+                        ledger.acknowledges(version, || false);
+                    }
+                    let command = text(&self.calls[call.0 as usize - 1]);
+                    let line = format!("  {me} call {command} {}", self.names.outcome(&outcome));
+                    self.line(Detail::Events, &line);
+                }
+                return;
+            }
+            Output::Persist(_, write) => {
+                (Detail::All, format!("writes {}", self.names.write(write)))
+            }
+            Output::Event(event @ Event::Committed(_)) => (Detail::All, self.names.event(event)),
+            Output::Event(event) => {
+                // Scripts are stricter than campaigns: a proved recovery always ends its parent.
+                if let Event::Recovered(recovery) = event
+                    && recovery.is_proved
+                {
+                    ledger.is_over(recovery.parent.generation);
+                }
+                (Detail::Events, self.names.event(event))
+            }
+            Output::ReadReady(read, version) => {
+                let (read, state) = (&self.reads[read.0 as usize - 1], list(machine));
+                let line = format!("read {read} at {}: {state}", version.index);
+                (Detail::Events, line)
+            }
+            Output::ReadFailed(read, error) => {
+                let read = &self.reads[read.0 as usize - 1];
+                (Detail::Events, format!("read {read} fails: {error}"))
+            }
+            Output::Overstepped(peer) => {
+                (Detail::Events, format!("shuts {} out", name(node_of(peer))))
+            }
+            Output::Stopped(reason) => (Detail::Events, format!("stops: {reason:?}")),
+        };
+        self.line(detail, &format!("  {me} {line}"));
+    }
+
+    fn send(&mut self, mut packet: Packet, wire: &mut VecDeque<Packet>) {
+        if self.forgers.contains(&packet.from) {
+            forge(&mut packet.envelope.message);
+        }
+        wire.push_back(packet);
+    }
+
+    fn syncs_immediately(&self, node: usize) -> bool {
+        !self.stalled.contains(&node)
+    }
+
+    fn poll_input(&mut self) -> Option<(usize, Input)> {
+        self.next_answer()
+    }
+}
+
+/// Replaces the state that a read-only member returns with different state of the same length.
+fn forge(message: &mut Message) {
+    let Message::Kept(kept) = message else {
+        return;
+    };
+    let entries = match &mut **kept {
+        Kept::Entries { entries, .. } => entries,
+        Kept::Chunks { chunks, .. } => {
+            for chunk in chunks {
+                *chunk = vec![b'x'; chunk.len()].into();
+            }
+            return;
+        }
+        _ => return,
+    };
+    for entry in entries {
+        if let Payload::Commands(batch) = &mut entry.payload {
+            let mut forged = CommandsBuilder::default();
+            for command in batch.commands.iter().flatten() {
+                forged.push(&vec![b'x'; command.len()]);
+            }
+            batch.commands = forged.take();
+        }
+    }
+}

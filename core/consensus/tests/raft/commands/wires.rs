@@ -1,0 +1,190 @@
+//! Commands that deliver, hold, drop and duplicate messages.
+
+use smalti_consensus::testing::{Packet, node_of, peer};
+use smalti_consensus::{Member, Relay};
+
+use super::{Carried, Detail, Interpreter, STEPS_MAX};
+use crate::names::name;
+use crate::show::{KINDS, kind};
+use crate::words::{number, value};
+
+/// Which messages are meant; what is not said may be anything.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Pattern {
+    from: Option<usize>,
+    to: Option<usize>,
+    kind: Option<String>,
+}
+
+impl Pattern {
+    pub(super) fn fits(&self, sent: &Packet) -> bool {
+        self.from.is_none_or(|from| from == sent.from)
+            && self.to.is_none_or(|to| to == sent.to)
+            && self
+                .kind
+                .as_ref()
+                .is_none_or(|it| it == kind(&sent.envelope.message))
+    }
+}
+
+impl Interpreter {
+    /// What the words say of messages: `n1->n2 append`, `n1` for all from or to it, `n1 n2` for both ways.
+    pub(super) fn patterns(words: &[&str]) -> Result<Vec<Pattern>, String> {
+        let mut kinds = Vec::new();
+        let mut pairs = Vec::new();
+        let mut nodes = Vec::new();
+        for word in words {
+            if let Some((from, to)) = word.split_once("->") {
+                let end = |end: &str| match end {
+                    "*" => Ok(None),
+                    end => number(end).map(Some),
+                };
+                pairs.push((end(from)?, end(to)?));
+            } else if KINDS.contains(word) {
+                kinds.push(Some((*word).to_owned()));
+            } else {
+                nodes.push(number(word)?);
+            }
+        }
+        match nodes[..] {
+            [] => {}
+            [node] => pairs.extend([(Some(node), None), (None, Some(node))]),
+            _ => {
+                for one in &nodes {
+                    let others = nodes.iter().filter(|other| *other != one);
+                    pairs.extend(others.map(|other| (Some(*one), Some(*other))));
+                }
+            }
+        }
+        if pairs.is_empty() {
+            pairs.push((None, None));
+        }
+        if kinds.is_empty() {
+            kinds.push(None);
+        }
+        let patterns = pairs.iter().flat_map(|(from, to)| {
+            kinds.iter().map(|kind| Pattern {
+                from: *from,
+                to: *to,
+                kind: kind.clone(),
+            })
+        });
+        Ok(patterns.collect())
+    }
+
+    pub(super) fn add_rule(&mut self, words: &[&str], holds: bool) -> Carried {
+        let patterns = Self::patterns(words)?;
+        if holds {
+            self.held.extend(patterns);
+        } else {
+            self.cut.extend(patterns);
+        }
+        Ok(())
+    }
+
+    /// Delivers, drops or duplicates what is on its way now and fits: all of it, the first `count`, or the
+    /// `last`.
+    pub(super) fn deliver_some(&mut self, name: &str, words: &[&str]) -> Carried {
+        let count = value(words, "count")?.unwrap_or(usize::MAX);
+        let takes_last = words.contains(&"last");
+        let words: Vec<&str> = words
+            .iter()
+            .copied()
+            .filter(|it| !it.contains('='))
+            .collect();
+        let words: Vec<&str> = words.into_iter().filter(|it| *it != "last").collect();
+        let patterns = Self::patterns(&words)?;
+        let wire = &mut self.cluster.wire;
+        let matching = (0..wire.len()).filter(|at| patterns.iter().any(|it| it.fits(&wire[*at])));
+        let mut indexes: Vec<usize> = matching.take(count).collect();
+        if takes_last {
+            indexes.drain(..indexes.len().saturating_sub(1));
+        }
+        if indexes.is_empty() {
+            return Err("no such message is in flight".to_owned());
+        }
+        let selected: Vec<Packet> = indexes.iter().map(|at| wire[*at].clone()).collect();
+        if name == "duplicate" {
+            wire.extend(selected);
+            return Ok(());
+        }
+        for at in indexes.into_iter().rev() {
+            wire.remove(at);
+        }
+        for sent in selected {
+            self.deliver(sent, name == "drop");
+        }
+        Ok(())
+    }
+
+    fn describe(&mut self, sent: &Packet, arrow: &str) -> String {
+        let names = &mut self.cluster.hooks.names;
+        let (hop, relay) = ((name(sent.from), name(sent.to)), sent.envelope.relay);
+        let sender = sent.envelope.sender(peer(sent.from));
+        let addressee = match relay {
+            Some(Relay::To(addressee)) => addressee,
+            _ => peer(sent.to),
+        };
+        let sender = Member {
+            peer: sender,
+            incarnation: sent.envelope.from,
+        };
+        let from = names.member(&sender);
+        let to = sent.envelope.to.map_or_else(
+            || name(node_of(&addressee)),
+            |incarnation| {
+                names.member(&Member {
+                    peer: addressee,
+                    incarnation,
+                })
+            },
+        );
+        let message = names.message(&sent.envelope.message);
+        match relay {
+            None => format!("{from} {arrow} {to} {message}"),
+            Some(Relay::ToLeader) => format!("{from} {arrow} {} for its leader {message}", hop.1),
+            Some(Relay::To(_)) => format!("{from} {arrow} {} for {to} {message}", hop.1),
+            Some(Relay::From(_)) => format!("{} {arrow} {to} from {from} {message}", hop.0),
+        }
+    }
+
+    fn show_packet(&mut self, sent: &Packet, arrow: &str) {
+        if self.shows_hello || kind(&sent.envelope.message) != "hello" {
+            let line = self.describe(sent, arrow);
+            self.cluster.hooks.line(Detail::All, &line);
+        }
+    }
+
+    fn deliver(&mut self, sent: Packet, is_lost: bool) {
+        if is_lost || !self.cluster.is_up(sent.to) {
+            self.show_packet(&sent, "-x");
+        } else {
+            self.show_packet(&sent, "->");
+            self.cluster.deliver(sent);
+        }
+    }
+
+    pub(super) fn show_flight(&mut self, words: &[&str]) -> Carried {
+        let patterns = Self::patterns(words)?;
+        for sent in self.cluster.wire.clone() {
+            if patterns.iter().any(|it| it.fits(&sent)) {
+                self.show_packet(&sent, "..");
+            }
+        }
+        Ok(())
+    }
+
+    /// Delivers messages without advancing time, until only held messages are in flight.
+    pub(super) fn settle(&mut self) -> Carried {
+        for _ in 0..STEPS_MAX {
+            let wire = &mut self.cluster.wire;
+            let is_free = |sent: &Packet| !self.held.iter().any(|it| it.fits(sent));
+            let Some(sent) = wire.iter().position(is_free).and_then(|at| wire.remove(at)) else {
+                return Ok(());
+            };
+            let is_cut = self.cut.iter().any(|it| it.fits(&sent));
+            self.deliver(sent, is_cut);
+        }
+        Err("messages are exchanged without end".to_owned())
+    }
+}
