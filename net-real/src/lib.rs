@@ -38,6 +38,8 @@
 
 #[cfg(feature = "dht")]
 mod directory;
+#[doc(hidden)]
+pub mod http;
 mod monitoring;
 mod nearby;
 mod quic_runtime;

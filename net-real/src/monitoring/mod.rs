@@ -1,16 +1,14 @@
 //! What monitoring asks a node for, over HTTP: its metrics, whether it lives, and whether it is ready.
 
-mod http;
 mod text;
 
 use std::io;
 use std::net::SocketAddr;
 
-use hyper::StatusCode;
 use smalti_core::metrics::Metrics;
 use tokio::net::TcpListener;
 
-use self::http::Answer;
+use crate::http::{self, Answer, StatusCode};
 
 /// Listens at `address`.
 pub(crate) async fn listen(address: SocketAddr) -> io::Result<TcpListener> {

@@ -1,5 +1,4 @@
 //! The `smalti` command, as real processes on loopback.
-#![cfg(unix)]
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::{BufRead, BufReader, Read};

@@ -1,4 +1,7 @@
-//! A small HTTP server: answers GET by a text that follows from the path.
+//! A minimal HTTP server that answers `GET` requests with a string.
+//!
+//! The module is public only so that `smalti dashboard` can use the same server as the metrics
+//! endpoint. It is not part of the stable API.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -8,31 +11,35 @@ use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// Connections at a time. A further one waits until one of them has ended.
+pub use hyper::StatusCode;
+
+/// The maximum number of open connections. Further clients wait until a connection closes.
 const CONNECTIONS_MAX: usize = 32;
 
-/// How long a client is given for its request.
+/// The time within which a client must send its request headers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait after a connection could not be accepted, as where the process has no file descriptor left.
+/// The delay after a failed `accept`, for example if the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a client is told.
-pub(crate) struct Answer {
-    pub(crate) status: StatusCode,
+/// The response to a request.
+pub struct Answer {
+    /// The status code.
+    pub status: StatusCode,
     /// The content type.
-    pub(crate) kind: &'static str,
-    pub(crate) text: String,
+    pub kind: &'static str,
+    /// The body.
+    pub text: String,
 }
 
 impl Answer {
-    /// Plain text.
-    pub(crate) fn plain(status: StatusCode, text: &str) -> Self {
+    /// Creates a plain text response.
+    pub fn plain(status: StatusCode, text: &str) -> Self {
         Self {
             status,
             kind: "text/plain; charset=utf-8",
@@ -41,8 +48,8 @@ impl Answer {
     }
 }
 
-/// Answers clients for as long as it is polled.
-pub(crate) async fn serve(
+/// Serves requests until the future is dropped. `answer` maps a request path to its response.
+pub async fn serve(
     listener: TcpListener,
     answer: impl Fn(&str) -> Answer + Clone + Send + 'static,
 ) {

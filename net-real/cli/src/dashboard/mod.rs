@@ -1,16 +1,12 @@
 //! `smalti dashboard`: a page in the browser that shows how a network stands, as it changes.
 
-#[path = "../../../monitoring/http.rs"]
-mod http;
-
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use hyper::StatusCode;
+use smalti::http::{self, Answer, StatusCode};
 use smalti::select;
 use tokio::net::TcpListener;
 
-use self::http::Answer;
 use crate::args::DashboardArguments;
 use crate::observer::{Observer, observe};
 use crate::{Failure, print};

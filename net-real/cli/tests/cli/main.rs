@@ -1,0 +1,8 @@
+//! Tests that run the `smalti` binary on loopback.
+#![cfg(unix)]
+
+mod command;
+mod dashboard;
+#[path = "../../../../examples/tests/terminal/mod.rs"]
+mod terminal;
+mod top;
