@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use http_body_util::Full;
+pub use hyper::StatusCode;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
@@ -15,8 +16,6 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-
-pub use hyper::StatusCode;
 
 /// The maximum number of open connections. Further clients wait until a connection closes.
 const CONNECTIONS_MAX: usize = 32;

@@ -30,6 +30,22 @@
 //!
 //! Tests run the same application in a simulated cluster: see the crate `smalti-sim`.
 //!
+//! # Cargo features
+//!
+//! | Feature | Default | Provides |
+//! | --- | --- | --- |
+//! | `mdns` | on | Discovery in the local network using multicast DNS |
+//! | `dht` | off | Discovery using the Mainline DHT: [`NetworkBuilder::with_dht`] |
+//! | `prometheus` | off | The metrics server: [`NetworkBuilder::with_prometheus_addr`] |
+//! | `tdx` | off | Tickets that are backed by Intel TDX attestation |
+//! | `tdx-software` | off | A software TDX platform for tests |
+//!
+//! If a node is configured to use the DHT or the metrics server and the feature is disabled,
+//! [`NetworkBuilder::build`] returns an error that names the feature. Without `mdns`, a node that
+//! would have used local discovery logs a warning and starts.
+//!
+//! The `smalti` command is in the package `smalti-cli`.
+//!
 //! # The production backend
 //!
 //! Nodes run on [`QuicRuntime`] by default. It implements the [`runtime`] traits with QUIC
@@ -38,9 +54,12 @@
 
 #[cfg(feature = "dht")]
 mod directory;
+#[cfg(feature = "prometheus")]
 #[doc(hidden)]
 pub mod http;
+#[cfg(feature = "prometheus")]
 mod monitoring;
+#[cfg(feature = "mdns")]
 mod nearby;
 mod quic_runtime;
 mod random;

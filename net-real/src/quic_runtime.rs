@@ -29,7 +29,9 @@ use tokio::runtime::Handle;
 
 #[cfg(feature = "dht")]
 use crate::directory::Directory;
+#[cfg(feature = "prometheus")]
 use crate::monitoring;
+#[cfg(feature = "mdns")]
 use crate::nearby::Mdns;
 use crate::storage::{OsDisk, open_directory};
 use crate::transport::interfaces::interface_addresses;
@@ -46,10 +48,7 @@ pub struct QuicRuntime {
     tuning: Tuning,
     between: Between,
     /// The nodes of the public directory to begin with, where not those that everybody knows.
-    #[cfg_attr(
-        not(feature = "dht"),
-        expect(dead_code, reason = "there is no directory")
-    )]
+    #[cfg(feature = "dht")]
     dht_nodes: Option<Vec<String>>,
 }
 
@@ -84,6 +83,7 @@ impl QuicRuntime {
             started: tokio::time::Instant::now(),
             tuning: Tuning::default(),
             between: Between(Arc::new(|socket| socket)),
+            #[cfg(feature = "dht")]
             dht_nodes: None,
         }
     }
@@ -105,6 +105,7 @@ impl QuicRuntime {
     }
 
     /// The same with another directory in the place of `BitTorrent`'s, reached by these nodes (`IP:PORT`), for [`with_dht`](smalti_core::NetworkBuilder::with_dht). For tests.
+    #[cfg(feature = "dht")]
     #[must_use]
     pub fn with_dht_nodes(self, nodes: impl IntoIterator<Item = String>) -> Self {
         let dht_nodes = Some(nodes.into_iter().collect());
@@ -181,8 +182,17 @@ impl Transport for QuicRuntime {
         Box::pin(async { resolving.await.unwrap_or_else(|ended| Err(ended.into())) })
     }
 
+    #[cfg(feature = "mdns")]
     fn search_nearby(&self, presence: Presence) -> io::Result<Box<dyn Nearby>> {
         Ok(Box::new(Mdns::start(&presence)?))
+    }
+
+    #[cfg(not(feature = "mdns"))]
+    fn search_nearby(&self, _: Presence) -> io::Result<Box<dyn Nearby>> {
+        // Local discovery is on by default, so the builder ignores this error and starts the node.
+        let error = feature_disabled("mdns");
+        tracing::warn!(%error, "local discovery is unavailable");
+        Err(error)
     }
 
     #[cfg(feature = "dht")]
@@ -198,12 +208,12 @@ impl Transport for QuicRuntime {
 
     #[cfg(not(feature = "dht"))]
     fn search_directory(&self, _: Presence, _: DirectoryKeys) -> io::Result<Box<dyn Nearby>> {
-        let reason = "this program has the package `smalti` without its feature `dht`";
-        Err(io::Error::new(io::ErrorKind::Unsupported, reason))
+        Err(feature_disabled("dht"))
     }
 }
 
 impl Backend for QuicRuntime {
+    #[cfg(feature = "prometheus")]
     fn serve_metrics(
         &self,
         address: SocketAddr,
@@ -217,6 +227,22 @@ impl Backend for QuicRuntime {
             Ok((address, serving))
         })
     }
+
+    #[cfg(not(feature = "prometheus"))]
+    fn serve_metrics(
+        &self,
+        _: SocketAddr,
+        _: Metrics,
+    ) -> BoxFuture<'_, io::Result<(SocketAddr, BoxFuture<'static, ()>)>> {
+        Box::pin(std::future::ready(Err(feature_disabled("prometheus"))))
+    }
+}
+
+/// Returns the error for an option that requires a disabled Cargo feature.
+#[cfg(not(all(feature = "dht", feature = "mdns", feature = "prometheus")))]
+fn feature_disabled(feature: &str) -> io::Error {
+    let reason = format!("not compiled in; enable the `{feature}` feature of the `smalti` package");
+    io::Error::new(io::ErrorKind::Unsupported, reason)
 }
 
 impl Clock for QuicRuntime {

@@ -5,10 +5,16 @@
 mod collections;
 mod configuration;
 mod data_dir;
+#[cfg(feature = "dht")]
+mod dht;
 mod discovery;
+#[cfg(not(all(feature = "dht", feature = "mdns", feature = "prometheus")))]
+mod features;
 mod functions;
 mod groups;
+#[cfg(feature = "prometheus")]
 mod metrics;
+#[cfg(feature = "mdns")]
 mod nearby;
 mod nodes;
 mod relays;
