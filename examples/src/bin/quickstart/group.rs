@@ -1,17 +1,19 @@
-//! Three more nodes form a group, count together, and lose their leader.
+//! Step 3: three nodes replicate a counter with Raft, and the counter survives a leader crash.
 
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use smalti::discovery::PeerAddr;
 use smalti::groups::{ApplyContext, Group, GroupKey, Serialized, StateMachine};
-use smalti::{Network, Strong, UniqueId, unique_id};
+use smalti::{Strong, UniqueId, unique_id};
 
-use crate::{Result, member, millis};
+use crate::Result;
+use crate::node::{Node, consensus};
 
-const MEMBERS: usize = 3;
+/// The number of increments that each member submits before the crash.
+const INCREMENTS: u64 = 100;
 
-/// Counts, and tells each caller how far it has come.
+/// The replicated state machine. Every member applies the same commands in the same order.
 #[derive(Default)]
 struct Counter(u64);
 
@@ -43,89 +45,73 @@ impl StateMachine for Counter {
     }
 }
 
-type Member = member::Member<Group<Counter>>;
+type Member = (Node, Group<Counter>);
 
-/// Runs the group: so many commands from each member, the death of the leader, and as many again from those left.
-pub(crate) async fn run(bootstrap: &PeerAddr, commands: u64) -> Result<()> {
+pub(crate) async fn run(bootstrap: &PeerAddr) -> Result<()> {
+    println!("   Starting nodes 6-8, which replicate a counter with Raft.");
     let started = Instant::now();
     let mut members = Vec::new();
-    for _ in 0..MEMBERS {
-        members.push(member::start(bootstrap.clone(), join).await?);
+    for number in 6..=8 {
+        members.push(join(Node::start(number, bootstrap).await?).await?);
     }
-    for member in &members {
-        while member.handle.status().voters.len() < MEMBERS {
-            member.handle.when().committed().await;
+    // The group tolerates a crash only after all three members have become voters.
+    for (_, group) in &members {
+        while group.status().voters.len() < members.len() {
+            group.when().committed().await;
         }
-        member.handle.when().online().await;
+        group.when().online().await;
     }
-    println!(
-        "{MEMBERS} more nodes formed a group in {:.0} ms, led by {}",
-        millis(started.elapsed()),
-        leader(&members[0])
-    );
+    let millis = started.elapsed().as_millis();
+    let number = members[leader(&members)?].0.number;
+    println!("   The group has 3 voters, and node {number} is the leader ({millis} ms).");
 
-    let counting = Instant::now();
-    let mut acknowledged = 0;
-    for member in &members {
-        acknowledged += count(member, commands).await?;
-    }
-    println!(
-        "{acknowledged} commands acknowledged in {:.0} ms",
-        millis(counting.elapsed())
-    );
-
-    let leads = members.iter().position(|member| member.handle.is_leader());
-    let lost = members.remove(leads.ok_or("nobody leads")?);
-    let lost_id = lost.network.local().id();
-    let dying = Instant::now();
-    // Nobody is told: its tasks end where they are, and its socket is gone.
-    lost.runtime.shutdown_background();
-    acknowledged += count(&members[0], 1).await?;
-    println!(
-        "the leader {} was killed; {} leads, and the next command was acknowledged after {:.0} ms",
-        lost_id.short(),
-        leader(&members[0]),
-        millis(dying.elapsed())
-    );
-    for member in &members {
-        acknowledged += count(member, commands).await?;
-        let counted = member.handle.query((), Strong).await?.result;
-        if counted != acknowledged {
-            return Err(format!("{acknowledged} acknowledged, and {counted} counted").into());
+    let mut expected = 0;
+    for (_, group) in &members {
+        for result in group.execute_many((0..INCREMENTS).map(|_| Add(1))).await {
+            result?;
+            expected += 1;
         }
     }
-    println!("all {acknowledged} acknowledged commands were counted, once each");
-    for member in members {
-        member.network.shutdown().await;
-        member.runtime.shutdown_background();
+    println!("   Each node committed {INCREMENTS} increments, so the counter is {expected}.");
+
+    let (mut crashed, _group) = members.remove(leader(&members)?);
+    let number = crashed.number;
+    println!("   Crashing the leader, node {number}, and submitting one more increment.");
+    let started = Instant::now();
+    crashed.crash();
+    // The command waits for the election and is then applied exactly once.
+    members[0].1.execute(Add(1)).await?;
+    expected += 1;
+    let millis = started.elapsed().as_millis();
+    let number = members[leader(&members)?].0.number;
+    println!("   Node {number} was elected leader and committed the increment ({millis} ms).");
+
+    for (_, group) in &members {
+        let count = group.query((), Strong).await?.result;
+        if count != expected {
+            return Err(format!("expected the counter to be {expected}, read {count}").into());
+        }
     }
+    println!("   Linearizable reads on both remaining nodes return {expected}. No write was lost.");
     Ok(())
 }
 
-async fn join(network: Network) -> Result<(Network, Group<Counter>)> {
-    let group = network
+/// Joins the group. Nodes that use the same key find each other and form one group.
+async fn join(node: Node) -> Result<Member> {
+    let group = node
+        .network
         .groups()
         .with_key(GroupKey::from_bytes([42; 32]))
-        .with_name("tea")
+        .with_name("counter")
         .with_state_machine(Counter::default())
-        .with_consensus_config(member::consensus())
+        .with_consensus_config(consensus())
         .join()
         .await?;
-    Ok((network, group))
+    Ok((node, group))
 }
 
-/// Executes so many commands at once, and gives how many were acknowledged: all of them.
-async fn count(member: &Member, commands: u64) -> Result<u64> {
-    let results = member.handle.execute_many((0..commands).map(|_| Add(1)));
-    for result in results.await {
-        result?;
-    }
-    Ok(commands)
-}
-
-fn leader(member: &Member) -> String {
-    member
-        .handle
-        .leader()
-        .map_or_else(|| "nobody".to_owned(), |leader| leader.short())
+/// Returns the index of the leader in `members`.
+fn leader(members: &[Member]) -> Result<usize> {
+    let index = members.iter().position(|(_, group)| group.is_leader());
+    Ok(index.ok_or("the group has no leader")?)
 }

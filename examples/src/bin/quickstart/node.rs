@@ -1,0 +1,67 @@
+//! Node configuration, and nodes that can be crashed.
+
+use std::time::Duration;
+
+use smalti::discovery::PeerAddr;
+use smalti::groups::ConsensusConfig;
+use smalti::{Network, NetworkBuilder};
+use tokio::runtime::Runtime;
+
+use crate::Result;
+
+/// Returns the builder for a node that listens on a free loopback port.
+pub(crate) fn builder() -> NetworkBuilder {
+    Network::builder("quickstart")
+        // Without local discovery, two quickstarts on one machine do not join each other.
+        .no_auto_bootstrap()
+        .with_addresses([([127, 0, 0, 1], 0).into()])
+}
+
+/// Returns the Raft configuration. Heartbeats and election timeouts have their default values.
+pub(crate) fn consensus() -> ConsensusConfig {
+    ConsensusConfig {
+        // By default, nodes search for an existing group for 3 s before they create a new group.
+        bootstrap_delay: Duration::from_millis(300),
+        ..ConsensusConfig::default()
+    }
+}
+
+/// A node that runs on a dedicated tokio runtime, so that all its tasks can be stopped together.
+pub(crate) struct Node {
+    pub(crate) number: usize,
+    pub(crate) network: Network,
+    runtime: Executor,
+}
+
+impl Node {
+    /// Starts a node that joins the cluster through `bootstrap`.
+    pub(crate) async fn start(number: usize, bootstrap: &PeerAddr) -> Result<Self> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
+        let starting = runtime.spawn(builder().with_bootstrap(bootstrap.clone()).build());
+        let runtime = Executor(Some(runtime));
+        Ok(Self {
+            number,
+            network: starting.await??,
+            runtime,
+        })
+    }
+
+    /// Stops the node without notifying its peers, as if its process had been killed.
+    pub(crate) fn crash(&mut self) {
+        self.runtime = Executor(None);
+    }
+}
+
+/// Stops a runtime when dropped. Dropping a [`Runtime`] directly would panic in async code.
+struct Executor(Option<Runtime>);
+
+impl Drop for Executor {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
