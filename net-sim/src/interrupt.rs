@@ -16,7 +16,7 @@ pub(crate) struct Results {
     left: Range<u64>,
     /// Seeds above it that have.
     ahead: BTreeSet<u64>,
-    pub(crate) passed: u64,
+    passed: u64,
     failed: BTreeSet<u64>,
 }
 

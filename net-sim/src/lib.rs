@@ -49,6 +49,7 @@ pub mod link;
 mod names;
 mod reduced;
 pub mod rng;
+mod runner;
 mod seeds;
 pub mod shrink;
 #[cfg_attr(

@@ -9,8 +9,8 @@ use super::arguments::{RunArguments, Shape};
 use super::progress::Progress;
 use super::workers::{Finished, Order, for_each_seed, run_seed};
 use super::{Campaign, Misuse, Outcome, Scenario};
-use crate::Coverage;
 use crate::interrupt::{LastWords, Results, lock};
+use crate::runner::Totals;
 
 /// With fewer seeds nothing can be said of how often something happens.
 const SEEDS_TO_JUDGE: u64 = 1_000;
@@ -54,9 +54,7 @@ struct Tally {
     events: u64,
     simulated: Duration,
     taken: Duration,
-    coverage: Coverage,
-    /// How many faults have struck, and how many of them have changed nothing; as far as that is known.
-    faults: (u64, u64),
+    totals: Totals,
     /// How many seeds have reached each state.
     seeds_with: BTreeMap<&'static str, u64>,
 }
@@ -69,12 +67,8 @@ impl Tally {
         self.events += outcome.trace.events();
         self.simulated += outcome.simulated;
         self.taken += finished.taken;
-        self.coverage.add(&outcome.coverage);
-        let known = outcome.faults.iter().zip(&outcome.effects);
-        for (_, touched) in known.filter(|(fault, _)| fault.is_harm()) {
-            self.faults.0 += 1;
-            self.faults.1 += u64::from(*touched == 0);
-        }
+        self.totals
+            .add(&outcome.coverage, &outcome.faults, &outcome.effects);
         for (state, _) in outcome.coverage.iter() {
             *self.seeds_with.entry(state).or_default() += 1;
         }
@@ -106,7 +100,7 @@ impl Tally {
             self.simulated.as_secs_f64() / taken,
             self.events as f64 / taken,
         )?;
-        let (faults, idle) = self.faults;
+        let (faults, idle) = (self.totals.faults, self.totals.idle_faults);
         if idle > 0 {
             writeln!(
                 out,
@@ -132,8 +126,8 @@ impl Tally {
             }
         }
         let named = scenario.rare_states().iter().copied();
-        let named = named.filter(|state| self.coverage.count(state) == 0);
-        for state in named.chain(self.coverage.unreached()) {
+        let named = named.filter(|state| self.totals.coverage.count(state) == 0);
+        for state in named.chain(self.totals.coverage.unreached()) {
             writeln!(out, "{}: never reached: {state}", scenario.name())?;
         }
         Ok(())

@@ -1,19 +1,13 @@
 //! Seeds on several threads.
 
 use std::num::NonZeroUsize;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
 
 use super::panics::catch;
 use super::{Options, Outcome, Scenario};
+use crate::runner::run_seeds;
 use crate::seeds::Seeds;
 use crate::stopwatch::Stopwatch;
-
-/// Stack of a worker in bytes: as much as a main thread has, since debug builds of deep state
-/// machines need it.
-const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 /// In which order seeds are begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,48 +47,20 @@ pub fn for_each_seed<R: Send, E>(
     order: Order,
     jobs: Option<NonZeroUsize>,
     work: impl Fn(u64) -> R + Sync,
-    mut finished: impl FnMut(Finished<R>) -> Result<(), E>,
+    finished: impl FnMut(Finished<R>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let jobs = jobs.or_else(|| thread::available_parallelism().ok());
-    let jobs = jobs.map_or(1, NonZeroUsize::get) as u64;
-    let next = AtomicU64::new(0);
-    let (results, arrived) = mpsc::sync_channel(1);
-    thread::scope(|scope| {
-        for number in 0..jobs.min(seeds.count()) {
-            let (next, work, results) = (&next, &work, results.clone());
-            thread::Builder::new()
-                .name(format!("seeds {number}"))
-                .stack_size(STACK_BYTES)
-                .spawn_scoped(scope, move || {
-                    while let Some(seed) = take(next, seeds, order) {
-                        let stopwatch = Stopwatch::start();
-                        let result = work(seed);
-                        let taken = stopwatch.processor_time();
-                        let sent = results.send(Finished {
-                            seed,
-                            result,
-                            taken,
-                        });
-                        if sent.is_err() {
-                            return;
-                        }
-                    }
-                })
-                .expect("the system starts a thread for each processor");
+    let count = seeds.count();
+    let ordered = (0..count).map(|index| seeds.first() + order.seed_at(index, count));
+    let timed = |seed| {
+        let stopwatch = Stopwatch::start();
+        let result = work(seed);
+        Finished {
+            seed,
+            result,
+            taken: stopwatch.processor_time(),
         }
-        drop(results);
-        // The receiver goes with the closure, so that workers end where this does.
-        let arrived = arrived;
-        for result in &arrived {
-            finished(result)?;
-        }
-        Ok(())
-    })
-}
-
-fn take(next: &AtomicU64, seeds: &Seeds, order: Order) -> Option<u64> {
-    let (index, count) = (next.fetch_add(1, Ordering::Relaxed), seeds.count());
-    (index < count).then(|| seeds.first() + order.seed_at(index, count))
+    };
+    run_seeds(ordered, jobs, timed, finished)
 }
 
 /// Runs one seed; where the scenario itself panics, that is its failure.

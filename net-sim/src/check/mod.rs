@@ -4,19 +4,20 @@ mod failure;
 mod plan;
 mod progress;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use self::failure::{Test, explain, folder};
 use self::plan::Plan;
 use self::progress::Progress;
 use crate::cluster::{log_to_stderr, quietly};
 use crate::interrupt::{LastWords, lock, tell};
+use crate::runner::{Totals, run_seeds};
 use crate::stopwatch::Stopwatch;
-use crate::{Coverage, Simulation, SimulationError};
+use crate::{Report, Simulation, SimulationError};
 
 /// The filter of the log where `SMALTI_LOG` gives none.
 const LOG: &str = "debug";
@@ -63,11 +64,10 @@ pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main");
     let is_replay = plan.log.is_some();
-    let runs = Runs::new(plan);
     let called = test.unwrap_or("simulation");
-    runs.run(called, &simulation);
-    runs.tell_untested(called);
-    let (passed, failed) = runs.end();
+    let summary = run_plan(&plan, called, &simulation);
+    summary.warn_of_gaps(called);
+    let Summary { passed, failed, .. } = summary;
     if let Some((seed, error)) = failed {
         if is_replay {
             panic!("{}", simulation(seed).names().put_into(&error.to_string()));
@@ -86,141 +86,126 @@ pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
     }
 }
 
-/// Runs under way.
-struct Runs {
-    plan: Plan,
-    begun: Stopwatch,
-    next: AtomicU64,
-    progress: Arc<Mutex<Progress>>,
-    /// No further run begins.
-    has_failed: AtomicBool,
-    failed: Mutex<BTreeMap<u64, SimulationError>>,
-    coverage: Mutex<Coverage>,
-    /// How many faults have struck in runs that passed, and how many of them have changed nothing.
-    faults: AtomicU64,
-    idle_faults: AtomicU64,
+/// The result of running the seeds of a plan.
+#[derive(Default)]
+struct Summary {
+    passed: u64,
+    /// The lowest seed that failed, and its error.
+    failed: Option<(u64, SimulationError)>,
+    /// Statistics of the seeds that passed.
+    totals: Totals,
 }
 
-impl Runs {
-    fn new(plan: Plan) -> Self {
-        Self {
-            next: AtomicU64::new(plan.seeds.start),
-            progress: Arc::new(Mutex::new(Progress::of(plan.seeds.clone()))),
-            plan,
-            begun: Stopwatch::start(),
-            has_failed: AtomicBool::new(false),
-            failed: Mutex::default(),
-            coverage: Mutex::default(),
-            faults: AtomicU64::new(0),
-            idle_faults: AtomicU64::new(0),
-        }
-    }
-
-    /// Runs all seeds, and tells under this name how far it has come.
-    fn run(&self, name: &str, simulation: &(impl Fn(u64) -> Simulation + Sync)) {
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let count = self.plan.seeds.end - self.plan.seeds.start;
-        let threads = threads.min(usize::try_from(count).unwrap_or(threads));
-        let _last_words = self.last_words(name);
-        // Over once the last worker has dropped its end, however it ends.
-        let (working, over) = mpsc::channel::<Infallible>();
-        std::thread::scope(|scope| {
-            for working in std::iter::repeat_n(working, threads) {
-                scope.spawn(move || {
-                    while self.run_next(simulation) {}
-                    drop(working);
-                });
-            }
-            while over.recv_timeout(progress::EVERY) == Err(RecvTimeoutError::Timeout) {
-                let line = format!("{name}: {}", lock(&self.progress));
-                tell(&line);
-            }
-        });
-    }
-
-    fn last_words(&self, name: &str) -> LastWords {
-        let (name, progress) = (name.to_owned(), self.progress.clone());
-        let (begun, limit) = (self.begun, self.plan.limit);
-        LastWords::are(move || {
-            let left = limit.map(|limit| limit.saturating_sub(begun.elapsed()).as_secs());
-            let time = left.map(|left| format!("SMALTI_FOR={left}s "));
-            let option = time.unwrap_or_default() + "SMALTI_SEEDS=";
-            let progress = lock(&progress);
-            let go_on = progress.results.how_to_go_on(&option);
-            format!("{name} is interrupted: {progress}{go_on}")
-        })
-    }
-
-    /// Runs the next seed; `false` where there is none.
-    fn run_next(&self, simulation: &impl Fn(u64) -> Simulation) -> bool {
-        let is_over = self
-            .plan
-            .limit
-            .is_some_and(|limit| self.begun.elapsed() >= limit);
-        let seed = self.next.fetch_add(1, Ordering::Relaxed);
-        if is_over || self.has_failed.load(Ordering::Relaxed) || !self.plan.seeds.contains(&seed) {
-            return false;
-        }
-        let simulation = simulation(seed);
-        lock(&self.progress).begin(seed, &simulation);
-        let simulation = match &self.plan.reduced {
-            Some(reduced) => simulation.reduced_to(reduced),
-            None => simulation,
-        };
-        let result = match &self.plan.log {
-            Some(filter) => {
-                let log = log_to_stderr(filter, &simulation.names());
-                tracing::subscriber::with_default(log, || simulation.run())
-            }
-            // The report at the end has the words of a panic.
-            None if seed == self.plan.seeds.start => quietly(|| simulation.run_twice()),
-            None => quietly(|| simulation.run()),
-        };
-        lock(&self.progress).end(seed, result.is_ok());
+impl Summary {
+    fn add(&mut self, seed: u64, result: Result<Report, SimulationError>) {
         match result {
             Ok(report) => {
-                lock(&self.coverage).add(&report.coverage);
-                let faults = report.faults.iter().filter(|fault| fault.is_harm());
-                let (faults, idle) = (faults.count(), report.idle_faults().count());
-                self.faults.fetch_add(faults as u64, Ordering::Relaxed);
-                self.idle_faults.fetch_add(idle as u64, Ordering::Relaxed);
+                self.passed += 1;
+                self.totals
+                    .add(&report.coverage, &report.faults, &report.effects);
             }
             Err(error) => {
-                self.has_failed.store(true, Ordering::Relaxed);
-                lock(&self.failed).insert(seed, error);
+                if self
+                    .failed
+                    .as_ref()
+                    .is_none_or(|(lowest, _)| seed < *lowest)
+                {
+                    self.failed = Some((seed, error));
+                }
             }
         }
-        true
     }
 
-    /// Says which states no seed has reached, and whether most of the faults have tested nothing.
-    fn tell_untested(&self, name: &str) {
-        let counts = [&self.faults, &self.idle_faults];
-        let [faults, idle] = counts.map(|count| count.load(Ordering::Relaxed));
+    /// Prints a warning if most faults had no effect, and for each state that no seed reached.
+    fn warn_of_gaps(&self, name: &str) {
+        let (faults, idle) = (self.totals.faults, self.totals.idle_faults);
         if idle * 2 > faults {
             tell(&format!(
-                "{name}: {idle} of {faults} faults have changed nothing: do they strike while the application is at work?"
+                "{name}: {idle} of {faults} faults had no effect; check that they are injected while the application is active"
             ));
         }
-        let passed = lock(&self.progress).results.passed;
-        for state in lock(&self.coverage).unreached() {
+        for state in self.totals.coverage.unreached() {
+            let passed = self.passed;
             tell(&format!(
                 "{name}: none of {passed} seeds has reached: {state}"
             ));
         }
     }
+}
 
-    /// How many seeds have passed, and the lowest that has not.
-    fn end(self) -> (u64, Option<(u64, SimulationError)>) {
-        let passed = lock(&self.progress).results.passed;
-        (passed, lock(&self.failed).pop_first())
+/// Runs seeds until one fails or the plan is complete, and reports progress under `name`.
+fn run_plan(plan: &Plan, name: &str, simulation: &(impl Fn(u64) -> Simulation + Sync)) -> Summary {
+    let begun = Stopwatch::start();
+    let progress = Arc::new(Mutex::new(Progress::of(plan.seeds.clone())));
+    let _last_words = last_words(name, progress.clone(), begun, plan.limit);
+    let has_failed = AtomicBool::new(false);
+    let seeds = plan.seeds.clone().take_while(|_| {
+        let has_time = plan.limit.is_none_or(|limit| begun.elapsed() < limit);
+        has_time && !has_failed.load(Ordering::Relaxed)
+    });
+    let run = |seed| {
+        let simulation = simulation(seed);
+        lock(&progress).begin(seed, &simulation);
+        let result = run_seed(plan, seed, simulation);
+        lock(&progress).end(seed, result.is_ok());
+        has_failed.fetch_or(result.is_err(), Ordering::Relaxed);
+        (seed, result)
+    };
+    let mut summary = Summary::default();
+    std::thread::scope(|scope| {
+        // Dropping the sender stops the progress reports, even if a run panics.
+        let (_running, stopped) = mpsc::channel::<Infallible>();
+        let progress = &progress;
+        scope.spawn(move || {
+            while stopped.recv_timeout(progress::EVERY) == Err(RecvTimeoutError::Timeout) {
+                let line = format!("{name}: {}", lock(progress));
+                tell(&line);
+            }
+        });
+        let Ok(()) = run_seeds(seeds, None, run, |(seed, result)| {
+            summary.add(seed, result);
+            Ok::<_, Infallible>(())
+        });
+    });
+    summary
+}
+
+fn run_seed(plan: &Plan, seed: u64, simulation: Simulation) -> Result<Report, SimulationError> {
+    let simulation = match &plan.reduced {
+        Some(reduced) => simulation.reduced_to(reduced),
+        None => simulation,
+    };
+    match &plan.log {
+        Some(filter) => {
+            let log = log_to_stderr(filter, &simulation.names());
+            tracing::subscriber::with_default(log, || simulation.run())
+        }
+        // Panic messages are suppressed here because the final report includes them.
+        None if seed == plan.seeds.start => quietly(|| simulation.run_twice()),
+        None => quietly(|| simulation.run()),
     }
+}
+
+/// Registers the line that explains how to resume the test if the process is interrupted.
+fn last_words(
+    name: &str,
+    progress: Arc<Mutex<Progress>>,
+    begun: Stopwatch,
+    limit: Option<Duration>,
+) -> LastWords {
+    let name = name.to_owned();
+    LastWords::are(move || {
+        let left = limit.map(|limit| limit.saturating_sub(begun.elapsed()).as_secs());
+        let time = left.map(|left| format!("SMALTI_FOR={left}s "));
+        let option = time.unwrap_or_default() + "SMALTI_SEEDS=";
+        let progress = lock(&progress);
+        let go_on = progress.results.how_to_go_on(&option);
+        format!("{name} is interrupted: {progress}{go_on}")
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::takes_place;
 
@@ -260,9 +245,7 @@ mod tests {
 
     #[test]
     fn the_lowest_seed_that_fails_is_told_with_what_it_takes() {
-        let runs = Runs::new(plan(&[]));
-        runs.run("test", &fails_late);
-        let (passed, failed) = runs.end();
+        let Summary { passed, failed, .. } = run_plan(&plan(&[]), "test", &fails_late);
         let (seed, error) = failed.unwrap();
         assert_eq!((seed, passed), (3, 3));
         let folder = std::env::temp_dir().join(format!("smalti-check-{}", std::process::id()));
@@ -286,9 +269,7 @@ mod tests {
         assert!(lines[4].contains(&format!("SMALTI_REPLAY={} ", file.display())));
 
         let replayed = plan(&[("SMALTI_REPLAY", file.to_str().unwrap())]);
-        let runs = Runs::new(replayed);
-        runs.run("test", &fails_late);
-        let (_, error) = runs.end().1.unwrap();
+        let (_, error) = run_plan(&replayed, "test", &fails_late).failed.unwrap();
         assert_eq!(error.report.operations.len(), 1);
         std::fs::remove_dir_all(folder).unwrap();
     }
@@ -316,8 +297,7 @@ mod tests {
 
     #[test]
     fn no_run_begins_once_the_time_is_over() {
-        let runs = Runs::new(plan(&[("SMALTI_FOR", "0s")]));
-        runs.run("test", &fails_late);
-        assert!(matches!(runs.end(), (0, None)));
+        let summary = run_plan(&plan(&[("SMALTI_FOR", "0s")]), "test", &fails_late);
+        assert!(summary.passed == 0 && summary.failed.is_none());
     }
 }
