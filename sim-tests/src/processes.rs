@@ -65,6 +65,12 @@ impl Process {
         Ok(())
     }
 
+    /// Sends `SIGKILL` without waiting for the process to exit.
+    pub fn kill(&mut self) {
+        // The process may have exited already.
+        let _ = self.child.kill();
+    }
+
     /// How it has ended, if it has.
     ///
     /// # Errors
@@ -76,8 +82,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.child.kill();
+        self.kill();
         let _ = self.child.wait();
         if let Some(listener) = self.listener.take() {
             let _ = listener.join();

@@ -5,13 +5,11 @@
 //! | `old`, `new` | the types of both versions |
 //! | `application` | what a node does, whichever version it runs |
 //! | `told` | what the nodes have said, and whether all is well with them |
-//! | `process` | a node of either version as a process of its own |
 //! | `rolling` | the scenario `versions`: hosts of a simulation are given the other version, one by one, and back |
 
 pub mod application;
 mod new;
 mod old;
-pub mod process;
 mod rolling;
 pub mod told;
 

@@ -25,6 +25,18 @@ pub(crate) struct Findings {
     pub(crate) wrong: Vec<String>,
 }
 
+impl Findings {
+    /// Creates the findings of a schedule that has its own checks and has passed them.
+    pub(crate) fn passed(acknowledged: usize, longest_pause: Duration) -> Self {
+        Self {
+            operations: acknowledged,
+            acknowledged,
+            longest_pause,
+            ..Self::default()
+        }
+    }
+}
+
 /// A strong read under way.
 struct Reading {
     /// How many of the known values were known when it began.
@@ -112,12 +124,10 @@ impl Walk {
                 self.running.remove(&client);
                 self.open.remove(&client);
             }
-            Event::Failed(why) => {
-                let text = format!("client {client} could not go on: {why}");
-                self.findings.wrong.push(text);
-            }
             Event::Stop => self.has_stopped = true,
             Event::Unread(..) | Event::Settled | Event::MayStop | Event::Fault(_) => {}
+            // The cluster and the schedules check these events.
+            Event::Failed(_) | Event::Received(_) | Event::Application(_) => {}
         }
     }
 
@@ -207,7 +217,7 @@ impl Walk {
 }
 
 /// The longest time without an acknowledged write, from the first one until clients are told to stop.
-fn longest_pause(history: &[Entry]) -> Duration {
+pub(crate) fn longest_pause(history: &[Entry]) -> Duration {
     let mut longest = Duration::ZERO;
     let mut last = None;
     for entry in history {

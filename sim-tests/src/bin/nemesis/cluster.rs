@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,17 +12,17 @@ use smalti::SecretKey;
 use smalti::discovery::PeerAddr;
 use smalti_sim_tests::processes::Process;
 
-use crate::history::{Entry, Event};
-use crate::node::{LEAVE, MAY_STOP, STOP};
-use crate::switch::Switch;
+use crate::history::{Entry, Event, PROCESSES_MAX, VALUES_MAX};
+use crate::hosts::Hosts;
+use crate::node::{LEAVE, MAY_STOP, STOP, Workload};
+use crate::runs::name;
 use crate::{Failure, Storage};
 
 /// Each node writes again so long after a fault, at the latest.
 pub(crate) const BOUND: Duration = Duration::from_secs(30);
 
-/// Clients go on for so long when all write again, so that what comes late shows too: groups that meet, members that are
-/// dropped.
-const AFTERMATH: Duration = Duration::from_secs(10);
+/// The time limit for one step of a schedule that has its own workload.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A write has an outcome after so long: the command timeout, which is 30 s by default, and something for who was paused.
 const OUTCOME_MAX: Duration = Duration::from_secs(35);
@@ -37,14 +36,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// How often is looked whether a process has ended, or somebody has pressed Ctrl-C.
 const TURN: Duration = Duration::from_millis(50);
 
-/// The port at which nodes listen, each on its own host.
-const PORT: u16 = 4433;
-
-/// Clients of a node, one for each of its processes, have numbers from this times the number of the node.
-const PROCESSES_MAX: u32 = 1_000;
-
-/// Values of a client are numbered from this times the number of the client.
-const VALUES_MAX: u64 = 1_000_000_000;
+/// The most events that one turn processes, so that busy clients cannot delay the schedule.
+const EVENTS_PER_TURN: usize = 1_000;
 
 /// A node that runs.
 struct Node {
@@ -57,6 +50,10 @@ struct Node {
     begun: Option<u64>,
     /// The highest that was acknowledged.
     acknowledged: Option<u64>,
+    /// The number of acknowledgements that this process has reported.
+    acknowledgements: usize,
+    /// Whether the workload answers requests for strong reads.
+    can_read: bool,
     has_settled: bool,
     may_stop: bool,
     /// The strong read that it has not answered yet.
@@ -76,11 +73,12 @@ pub(crate) struct Start {
     pub(crate) changed: usize,
     /// From the other build.
     pub(crate) is_other: bool,
+    workload: Workload,
 }
 
 /// What the run has to work with.
 pub(crate) struct Place<'a> {
-    pub(crate) switch: &'a Switch,
+    pub(crate) hosts: Hosts<'a>,
     pub(crate) interrupted: &'a AtomicBool,
     /// The other build, where there is one.
     pub(crate) other: Option<&'a Path>,
@@ -137,14 +135,17 @@ impl<'a> Cluster<'a> {
             key,
             changed,
             is_other,
+            workload,
         } = *start;
         let client = number * PROCESSES_MAX + processes;
         let other = self.place.other.filter(|_| is_other);
         let program = other.map_or_else(std::env::current_exe, |it| Ok(it.to_owned()))?;
-        let mut command = Switch::command(number, &program);
-        command.args(["node", "--secret", &secret(number, key)]);
-        let listen = SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT));
-        command.args(["--listen", &listen.to_string()]);
+        let mut command = self.place.hosts.node_command(number, &program);
+        command.args(["--secret", &secret(number, key)]);
+        // Older builds, which the upgrade schedules start, do not have this option.
+        if workload != Workload::Map {
+            command.args(["--workload", &name(&workload)]);
+        }
         if let Some(bootstrap) = self.bootstrap_of(number) {
             command.args(["--bootstrap", &bootstrap.to_string()]);
         }
@@ -175,6 +176,8 @@ impl<'a> Cluster<'a> {
             is_leaving: false,
             begun: None,
             acknowledged: None,
+            acknowledgements: 0,
+            can_read: matches!(workload, Workload::Map | Workload::Ledger),
             has_settled: false,
             may_stop: false,
             reading: None,
@@ -183,6 +186,16 @@ impl<'a> Cluster<'a> {
         self.nodes.insert(number, node);
         self.note(client, Event::Started);
         Ok(())
+    }
+
+    /// Starts a node that runs the given workload.
+    pub(crate) fn start_workload(
+        &mut self,
+        number: u32,
+        workload: Workload,
+    ) -> Result<(), Failure> {
+        self.start_of(number).workload = workload;
+        self.start(number)
     }
 
     /// How a node that does not run is started the next time.
@@ -202,12 +215,16 @@ impl<'a> Cluster<'a> {
             return None;
         };
         let id = SecretKey::from(secret(peer, key(peer)).as_str()).peer_id();
-        Some(PeerAddr::new(id, [(Switch::address(peer), PORT).into()]))
+        Some(PeerAddr::new(id, [self.place.hosts.address(peer)]))
     }
 
     /// Kills nodes.
     pub(crate) fn kill(&mut self, numbers: &[u32]) {
         self.fault(format!("kill {numbers:?}"));
+        // Kill all processes before waiting for any, so that they stop at nearly the same time.
+        for (_, node) in self.nodes.iter_mut().filter(|(it, _)| numbers.contains(it)) {
+            node.process.kill();
+        }
         for number in numbers {
             self.end(*number);
         }
@@ -283,7 +300,10 @@ impl<'a> Cluster<'a> {
         passes: impl Fn(u32, u32) -> bool,
     ) -> Result<(), Failure> {
         self.fault(what);
-        Ok(self.place.switch.connect(passes)?)
+        match self.place.hosts {
+            Hosts::Namespaces(switch) => Ok(switch.connect(passes)?),
+            Hosts::Loopback(_) => Err("loopback cannot be partitioned".to_owned().into()),
+        }
     }
 
     /// Notes and shows what is done to the nodes.
@@ -298,6 +318,50 @@ impl<'a> Cluster<'a> {
             self.wrong.push(what.clone());
         }
         self.fault(what);
+    }
+
+    /// Records a failed check, and returns the error that ends the run.
+    pub(crate) fn violation(&mut self, reason: String) -> Failure {
+        self.fail(reason);
+        Failure::Violation
+    }
+
+    /// Returns the time since the start of the run.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    /// Sends a request to all running nodes.
+    pub(crate) fn request_all(&mut self, request: &str) -> Result<(), Failure> {
+        for node in self.nodes.values_mut() {
+            node.process.say(request)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `is_reached` returns `true`. Ends the run on a timeout or if a node fails.
+    pub(crate) fn require(
+        &mut self,
+        limit: Duration,
+        goal: &str,
+        mut is_reached: impl FnMut(&Self) -> bool,
+    ) -> Result<(), Failure> {
+        if !self.wait_until(limit, |it| !it.wrong.is_empty() || is_reached(it))? {
+            self.fail(format!("timed out after {limit:?} waiting until {goal}"));
+        }
+        match self.wrong.is_empty() {
+            true => Ok(()),
+            false => Err(Failure::Violation),
+        }
+    }
+
+    /// Waits until the running processes have together reported `count` acknowledgements.
+    pub(crate) fn require_acknowledgements(&mut self, count: usize) -> Result<(), Failure> {
+        let goal = format!("{count} writes are acknowledged");
+        self.require(STEP_TIMEOUT, &goal, |cluster| {
+            let counts = cluster.nodes.values().map(|node| node.acknowledgements);
+            counts.sum::<usize>() >= count
+        })
     }
 
     fn note(&mut self, client: u32, event: Event) {
@@ -315,7 +379,7 @@ impl<'a> Cluster<'a> {
     fn wait_until(
         &mut self,
         limit: Duration,
-        is_so: impl Fn(&Self) -> bool,
+        mut is_so: impl FnMut(&Self) -> bool,
     ) -> Result<bool, Failure> {
         let deadline = Instant::now() + limit;
         while !is_so(self) {
@@ -356,16 +420,27 @@ impl<'a> Cluster<'a> {
     }
 
     /// Ends the run: all must write again, and then show what they have.
-    pub(crate) fn conclude(&mut self) -> Result<(), Failure> {
+    ///
+    /// Clients continue for `aftermath` once all write again, to reveal delayed effects of faults.
+    pub(crate) fn conclude(&mut self, aftermath: Duration) -> Result<(), Failure> {
         self.note(0, Event::Healed);
         if self.all_write()? {
-            self.wait(AFTERMATH)?;
+            self.wait(aftermath)?;
         }
         self.note(0, Event::Stop);
-        for node in self.nodes.values_mut() {
-            node.process.say(STOP)?;
-        }
+        self.request_all(STOP)?;
         self.wait_until(OUTCOME_MAX, |it| it.nodes.values().all(|it| it.has_settled))?;
+        // The checker reports the clients that cannot read.
+        self.all_read().map(drop)
+    }
+
+    /// Kills all remaining processes without recording this in the history.
+    pub(crate) fn stop_all(&mut self) {
+        self.nodes.clear();
+    }
+
+    /// Waits until every running node has completed a new strong read. Returns `false` on timeout.
+    pub(crate) fn all_read(&mut self) -> Result<bool, Failure> {
         let last = self.reads;
         let deadline = Instant::now() + BOUND;
         let reads = |node: &Node| node.has_read > Some(last);
@@ -373,8 +448,7 @@ impl<'a> Cluster<'a> {
             self.read(|node| !reads(node))?;
             self.turn(TURN)?;
         }
-        self.nodes.clear();
-        Ok(())
+        Ok(self.nodes.values().all(reads))
     }
 
     /// Lets those nodes begin a strong read that `may` and have none under way.
@@ -384,7 +458,7 @@ impl<'a> Cluster<'a> {
             let Some(node) = self.nodes.get_mut(&number) else {
                 continue;
             };
-            if node.is_paused || node.reading.is_some() || !may(node) {
+            if !node.can_read || node.is_paused || node.reading.is_some() || !may(node) {
                 continue;
             }
             self.reads += 1;
@@ -399,16 +473,17 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Hears what is said, for `limit` at most, and looks who has ended.
+    /// Waits up to `limit` for events, processes them, and checks for processes that have exited.
     fn turn(&mut self, limit: Duration) -> Result<(), Failure> {
         if self.place.interrupted.load(Ordering::Relaxed) {
             return Err(Failure::Interrupted);
         }
-        let deadline = Instant::now() + limit;
-        while let Ok((client, event)) = {
-            let left = deadline.saturating_duration_since(Instant::now());
-            self.said.recv_timeout(left)
-        } {
+        let first = self.said.recv_timeout(limit).into_iter();
+        let events: Vec<_> = first
+            .chain(self.said.try_iter())
+            .take(EVENTS_PER_TURN)
+            .collect();
+        for (client, event) in events {
             self.hear(client, event);
         }
         let mut ended = Vec::new();
@@ -433,6 +508,7 @@ impl<'a> Cluster<'a> {
                 Event::Write(value) => node.begun = Some(*value),
                 Event::Acknowledged(value) | Event::Repeated(value) => {
                     node.acknowledged = node.acknowledged.max(Some(*value));
+                    node.acknowledgements += 1;
                 }
                 Event::Settled => node.has_settled = true,
                 Event::MayStop => node.may_stop = true,
@@ -440,6 +516,9 @@ impl<'a> Cluster<'a> {
                 Event::Unread(..) => node.reading = None,
                 _ => {}
             }
+        }
+        if let Event::Failed(error) = &event {
+            self.fail(format!("client {client} failed: {error}"));
         }
         self.note(client, event);
     }

@@ -3,6 +3,23 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti_sim_tests::versions::told::Said;
+
+/// Each process of a node is one client. The clients of node `n` are numbered from `n` times this.
+pub(crate) const PROCESSES_MAX: u32 = 1_000;
+
+/// The values of client `c` are numbered from `c` times this.
+pub(crate) const VALUES_MAX: u64 = 1_000_000_000;
+
+/// Returns the node that a client runs on.
+pub(crate) const fn node_of(client: u32) -> u32 {
+    client / PROCESSES_MAX
+}
+
+/// Returns the client that writes a value.
+pub(crate) const fn client_of(value: u64) -> u32 {
+    (value / VALUES_MAX) as u32
+}
 
 /// Values from one to another, both included, ascending and apart from each other.
 pub(crate) type Ranges = Vec<(u64, u64)>;
@@ -28,6 +45,10 @@ pub(crate) enum Event {
     Settled,
     /// The node may be stopped now, as its group says.
     MayStop,
+    /// A consumer received this value, and all earlier values of the same client.
+    Received(u64),
+    /// A report of the application that the schedule `versions` runs.
+    Application(Said),
     /// It cannot go on.
     Failed(String),
     /// It is about to be told to begin the strong read with this number.

@@ -6,11 +6,15 @@
 mod checker;
 mod cluster;
 mod history;
+mod hosts;
+mod kill_all;
+mod kill_producer;
 mod node;
 mod runs;
 mod schedule;
 mod settings;
 mod switch;
+mod versions;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,6 +23,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use smalti::discovery::PeerAddr;
 
+use crate::node::Workload;
 use crate::schedule::Schedule;
 
 const NOTES: &str = "\
@@ -29,6 +34,9 @@ must show every value that was acknowledged to anybody, and none that nobody wro
 The nodes have network namespaces of their own on a bridge that is connected to nothing else, so this takes root and `ip`
 of iproute2. All is removed at the end. Where a run fails, the logs of its nodes and its history are kept.
 SMALTI_LOG takes a filter for the logs, such as `smalti_core=debug`.
+
+The schedules kill-all, kill-producer and versions have their own workloads and checks, and always use durable storage.
+They run on loopback and require neither root nor network namespaces.
 
 Exit codes:
   0  all runs passed
@@ -68,6 +76,9 @@ struct Options {
     /// How many nodes
     #[arg(long, value_name = "NUMBER", default_value_t = 5, value_parser = clap::value_parser!(u32).range(3..=50))]
     nodes: u32,
+    /// The number of kills in the schedules `kill-all` and `kill-producer`
+    #[arg(long, value_name = "NUMBER", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=900))]
+    rounds: u32,
 }
 
 #[derive(Subcommand)]
@@ -96,6 +107,8 @@ struct NodeOptions {
     /// So many settings are not the default.
     #[arg(long, default_value_t = 0)]
     changed: usize,
+    #[arg(long, value_enum, default_value_t)]
+    workload: Workload,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -124,6 +137,9 @@ enum Failure {
     NoNamespaces(String),
     #[error("interrupted")]
     Interrupted,
+    /// A check failed, and the cluster has recorded the reason. Only the current run ends.
+    #[error("a check failed")]
+    Violation,
     #[error("{0}")]
     Other(String),
     #[error("{0}")]

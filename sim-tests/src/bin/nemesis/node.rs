@@ -4,9 +4,11 @@ use std::io::{BufRead as _, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use smalti::Network;
 use smalti::collections::{CollectionConfig, Map, MapWriter};
 use smalti::groups::ConsensusConfig;
+use smalti_sim_tests::versions::{New, Old};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::MissedTickBehavior;
@@ -14,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::history::{Event, ranges};
 use crate::settings::Settings;
-use crate::{NodeOptions, Result};
+use crate::{NodeOptions, Result, kill_all, kill_producer, versions};
 
 /// Time from one write to the next.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -28,6 +30,21 @@ pub(crate) const STOP: &str = "stop";
 pub(crate) const MAY_STOP: &str = "may stop";
 /// It is not to come back: it leaves the map for good, and ends.
 pub(crate) const LEAVE: &str = "leave";
+
+/// The lines that the parent process writes to the standard input of a node.
+pub(crate) type Requests = mpsc::UnboundedReceiver<String>;
+
+/// The application that a node runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Workload {
+    #[default]
+    Map,
+    Ledger,
+    Producer,
+    Consumer,
+    OldVersion,
+    NewVersion,
+}
 
 /// Runs the node until SIGTERM.
 pub(crate) fn run(options: &NodeOptions) -> Result<()> {
@@ -53,9 +70,20 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
             builder = builder.with_data_dir(directory);
         }
         let network = builder.build().await?;
+        let (first, requests) = (options.first, listen());
+        let workload = async {
+            match options.workload {
+                Workload::Map => client(&network, options, settings.consensus, requests).await,
+                Workload::Ledger => kill_all::client(&network, first, requests).await,
+                Workload::Producer => kill_producer::produce(&network, first).await,
+                Workload::Consumer => kill_producer::consume(&network).await,
+                Workload::OldVersion => versions::client::<Old>(&network, first, requests).await,
+                Workload::NewVersion => versions::client::<New>(&network, first, requests).await,
+            }
+        };
         smalti::select! {
             _ = terminate.recv() => (),
-            result = client(&network, options, settings.consensus) => if let Err(error) = result {
+            result = workload => if let Err(error) = result {
                 say(&Event::Failed(error.to_string()));
             },
         }
@@ -65,7 +93,7 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
 }
 
 /// Whole lines, and at once: what is said is what counts. The process that started this one may be gone, and then it ends soon.
-fn say(event: &Event) {
+pub(crate) fn say(event: &Event) {
     if let Ok(line) = serde_json::to_string(event) {
         let mut out = std::io::stdout().lock();
         let _ = writeln!(out, "{line}").and_then(|()| out.flush());
@@ -76,15 +104,15 @@ async fn client(
     network: &Network,
     options: &NodeOptions,
     consensus: ConsensusConfig,
+    mut requests: Requests,
 ) -> Result<()> {
-    let mut told = listen();
     let config = CollectionConfig::default()
         .with_consensus_config(consensus)
         .with_storage(options.storage.into());
     let map = Map::<u64, u64>::online_writer_with_config(network, "nemesis", config).await?;
     let places = Arc::new(Semaphore::new(WRITES_MAX as usize));
     let writes = tokio::spawn(write(map.clone(), places.clone(), options.first));
-    while let Some(line) = told.recv().await {
+    while let Some(line) = requests.recv().await {
         if line == MAY_STOP {
             let condition = map.when().safe_to_stop();
             tokio::spawn(async move {
@@ -114,7 +142,7 @@ async fn client(
 }
 
 /// The lines of the standard input. It ends with who has started this process, which then ends too.
-fn listen() -> mpsc::UnboundedReceiver<String> {
+fn listen() -> Requests {
     let (sender, told) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         let lines = std::io::stdin().lock().lines();

@@ -11,9 +11,10 @@ use clap::ValueEnum;
 use smalti_sim::rng::Streams;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::checker::{Findings, check};
-use crate::cluster::{BOUND, Cluster, Place};
+use crate::checker::Findings;
+use crate::cluster::{Cluster, Place};
 use crate::history::Entry;
+use crate::hosts::Hosts;
 use crate::schedule::{Schedule, shuffled};
 use crate::switch::Switch;
 use crate::{Failure, Options, Storage};
@@ -39,11 +40,26 @@ pub(crate) fn run(options: &Options) -> Result<bool, Failure> {
         let text = format!("the schedule `{name}` needs another build: give it by --other");
         return Err(Failure::Other(text));
     }
+    let runs = selected(options, options.seed);
+    let is_skipped = |schedule: &&Schedule| runs.iter().all(|(it, _)| it != *schedule);
+    if let Some(schedule) = options.schedule.iter().find(is_skipped) {
+        let name = name(schedule);
+        return Err(format!("the schedule `{name}` requires --storage durable").into());
+    }
     let interrupted = watch_signals()?;
-    let switch = Switch::new(options.nodes)?;
+    let needs_switch = runs.iter().any(|(it, _)| !it.has_own_workload());
+    let switch = needs_switch
+        .then(|| Switch::new(options.nodes))
+        .transpose()?;
     let directory = std::env::temp_dir().join(format!("smalti-nemesis-{}", std::process::id()));
     let mut rows = Vec::new();
-    let result = run_all(options, &switch, &interrupted, &directory, &mut rows);
+    let result = run_all(
+        options,
+        switch.as_ref(),
+        &interrupted,
+        &directory,
+        &mut rows,
+    );
     if !rows.is_empty() {
         print(&rows);
     }
@@ -57,7 +73,7 @@ pub(crate) fn run(options: &Options) -> Result<bool, Failure> {
 /// Runs each schedule with each storage, in an order drawn from the seed; then with the next seed, as long as there is time.
 fn run_all(
     options: &Options,
-    switch: &Switch,
+    switch: Option<&Switch>,
     interrupted: &AtomicBool,
     directory: &Path,
     rows: &mut Vec<Row>,
@@ -77,17 +93,26 @@ fn run_all(
             );
             let directory = directory.join(format!("{}-{name}-{kind}", rows.len() + 1));
             fs::create_dir_all(&directory)?;
-            switch.connect(|_, _| true)?;
+            let hosts = match switch {
+                Some(switch) if !schedule.has_own_workload() => {
+                    switch.connect(|_, _| true)?;
+                    Hosts::Namespaces(switch)
+                }
+                _ => Hosts::loopback(options.nodes)?,
+            };
             let place = Place {
-                switch,
+                hosts,
                 interrupted,
                 other: options.other.as_deref(),
                 directory: &directory,
             };
             let mut cluster = Cluster::new(place, options.nodes, storage);
-            schedule.run(&mut cluster, &mut Streams::new(seed).stream("strikes"))?;
-            cluster.conclude()?;
-            let mut findings = check(&cluster.history, BOUND);
+            let rng = &mut Streams::new(seed).stream("strikes");
+            let mut findings = match schedule.run(&mut cluster, rng, options.rounds) {
+                Err(Failure::Violation) => Findings::default(),
+                result => result?,
+            };
+            cluster.stop_all();
             findings.wrong.append(&mut cluster.wrong);
             for wrong in &findings.wrong {
                 println!("     wrong: {wrong}");
@@ -117,6 +142,8 @@ fn selected(options: &Options, seed: u64) -> Vec<(Schedule, Storage)> {
         let storages = storages.iter();
         storages.map(|storage| (*schedule, *storage))
     });
+    let pairs =
+        pairs.filter(|(it, storage)| !it.has_own_workload() || *storage == Storage::Durable);
     shuffled(&mut Streams::new(seed).stream("order"), pairs.collect())
 }
 
@@ -129,7 +156,7 @@ fn some_or_all<T: ValueEnum + Clone>(some: &[T]) -> &[T] {
 }
 
 /// The name by which something is chosen.
-fn name(value: &impl ValueEnum) -> String {
+pub(crate) fn name(value: &impl ValueEnum) -> String {
     let value = value.to_possible_value();
     value.map_or_else(String::new, |it| it.get_name().to_owned())
 }

@@ -6,11 +6,15 @@ use clap::ValueEnum;
 use rand_chacha::ChaCha8Rng;
 use smalti_sim::rng::{below, between};
 
-use crate::cluster::{Cluster, Start};
-use crate::{Failure, settings};
+use crate::checker::{Findings, check};
+use crate::cluster::{BOUND, Cluster, Start};
+use crate::{Failure, kill_all, kill_producer, settings, versions};
 
 /// Strikes go on for so long. The last one may take longer.
 const STRIKES: Duration = Duration::from_secs(20);
+
+/// How long clients continue after the faults, to reveal group merges and evictions that come late.
+const AFTERMATH: Duration = Duration::from_secs(10);
 
 /// So many settings of a node are changed by one restart.
 const SETTINGS_AT_ONCE: usize = 7;
@@ -50,6 +54,12 @@ pub(crate) enum Schedule {
     BootstrapGone,
     /// The bootstrap peer is started 15 s after the others
     BootstrapLate,
+    /// All members of a durable group are killed together under full load, and restarted
+    KillAll,
+    /// The producer of a stream with a durable history is killed while it is sending, and restarted
+    KillProducer,
+    /// An application whose types change is upgraded node by node, rolled back, and upgraded again
+    Versions,
 }
 
 impl Schedule {
@@ -58,13 +68,34 @@ impl Schedule {
         matches!(self, Self::Upgrade | Self::UpgradeOnly)
     }
 
-    /// Starts all nodes and does to them what it is about, until all faults have ended. Stops before where nodes do not come
-    /// back, which the cluster has noted then.
+    /// Returns whether the schedule has its own workload. Such a schedule requires durable storage
+    /// and runs on loopback.
+    pub(crate) const fn has_own_workload(self) -> bool {
+        matches!(self, Self::KillAll | Self::KillProducer | Self::Versions)
+    }
+
+    /// Runs the schedule and checks the result.
     pub(crate) fn run(
         self,
         cluster: &mut Cluster<'_>,
         rng: &mut ChaCha8Rng,
-    ) -> Result<(), Failure> {
+        rounds: u32,
+    ) -> Result<Findings, Failure> {
+        match self {
+            Self::KillAll => kill_all::run(cluster, rounds),
+            Self::KillProducer => kill_producer::run(cluster, rounds),
+            Self::Versions => versions::run(cluster),
+            _ => {
+                self.inject_faults(cluster, rng)?;
+                cluster.conclude(AFTERMATH)?;
+                Ok(check(&cluster.history, BOUND))
+            }
+        }
+    }
+
+    /// Starts all nodes and does to them what it is about, until all faults have ended. Stops before where nodes do not come
+    /// back, which the cluster has noted then.
+    fn inject_faults(self, cluster: &mut Cluster<'_>, rng: &mut ChaCha8Rng) -> Result<(), Failure> {
         if self == Self::UpgradeOnly {
             for number in 1..=cluster.size {
                 cluster.start_of(number).is_other = true;

@@ -1,0 +1,168 @@
+//! The schedule `versions`: a rolling upgrade and rollback of an application whose types change.
+//!
+//! The application and its checks are shared with the simulated scenario of the same name.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use smalti::Network;
+use smalti::groups::ConsensusConfig;
+use smalti_sim_tests::versions::told::{Place, Said, Told, Writes};
+use smalti_sim_tests::versions::{Board, Version, serve};
+
+use crate::checker::Findings;
+use crate::cluster::{Cluster, STEP_TIMEOUT};
+use crate::history::{Event, client_of, node_of};
+use crate::node::{Requests, STOP, Workload, say};
+use crate::{Failure, Result};
+
+/// The request to submit a command that only the new version knows, until [`STOP`] is requested.
+const TRY_NEW_COMMAND: &str = "try new command";
+
+/// The longest time for which the group or the map may acknowledge no writes.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// Upgrades all nodes one at a time, rolls them back, and upgrades them again.
+pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<Findings, Failure> {
+    let (size, mut monitor) = (cluster.size, Monitor::default());
+    for number in 1..=size {
+        cluster.start_workload(number, Workload::OldVersion)?;
+    }
+    monitor.settle(cluster)?;
+    for version in [
+        Workload::NewVersion,
+        Workload::OldVersion,
+        Workload::NewVersion,
+    ] {
+        for number in 1..=size {
+            cluster.kill(&[number]);
+            cluster.fault(format!("start node {number} as {version:?}"));
+            cluster.start_workload(number, version)?;
+            monitor.settle(cluster)?;
+            let is_mixed = number < size;
+            if is_mixed && monitor.try_new_command(cluster)?.is_none() {
+                let text = "the group executed a command that a voter does not know";
+                return Err(cluster.violation(text.to_owned()));
+            }
+        }
+    }
+    // The other nodes may not have learned the version of the last node yet.
+    let deadline = Instant::now() + PAUSE_MAX;
+    while let Some(error) = monitor.try_new_command(cluster)? {
+        if Instant::now() > deadline {
+            let text = format!("the group rejects a command that all voters know: {error}");
+            return Err(cluster.violation(text));
+        }
+    }
+    monitor.settle(cluster)?;
+    let writes: u64 = Place::ALL.map(|it| monitor.told.count(it)).iter().sum();
+    Ok(Findings::passed(writes as usize, monitor.longest_pause))
+}
+
+/// Follows the reports of the nodes.
+#[derive(Default)]
+struct Monitor {
+    told: Told,
+    writes: Writes,
+    /// The number of history entries that have been processed.
+    processed: usize,
+    longest_pause: Duration,
+}
+
+impl Monitor {
+    fn update(&mut self, cluster: &Cluster<'_>) {
+        for entry in &cluster.history[self.processed..] {
+            if let Event::Application(report) = &entry.event {
+                self.told.note(writer(entry.client), report.clone());
+            }
+        }
+        self.processed = cluster.history.len();
+        let pause = self.writes.pause(&self.told, cluster.elapsed());
+        self.longest_pause = self.longest_pause.max(pause);
+    }
+
+    /// Waits until `is_reached` returns `true`, and fails if writes pause for too long meanwhile.
+    fn require(
+        &mut self,
+        cluster: &mut Cluster<'_>,
+        goal: &str,
+        mut is_reached: impl FnMut(&mut Told) -> bool,
+    ) -> Result<(), Failure> {
+        cluster.require(STEP_TIMEOUT, goal, |cluster| {
+            self.update(cluster);
+            self.longest_pause > PAUSE_MAX || is_reached(&mut self.told)
+        })?;
+        if self.longest_pause > PAUSE_MAX {
+            return Err(cluster.violation(format!("no write was acknowledged for {PAUSE_MAX:?}")));
+        }
+        Ok(())
+    }
+
+    fn settle(&mut self, cluster: &mut Cluster<'_>) -> Result<(), Failure> {
+        self.update(cluster);
+        let (size, mark) = (cluster.size, self.told.mark());
+        let goal =
+            "all nodes write, receive each other's messages and have all acknowledged writes";
+        self.require(cluster, goal, |told| told.is_settled(size, &mark))
+    }
+
+    /// Has the upgraded nodes submit a new command. Returns the error if the group rejected it.
+    fn try_new_command(&mut self, cluster: &mut Cluster<'_>) -> Result<Option<String>, Failure> {
+        // Discard late results of the previous attempt.
+        self.update(cluster);
+        self.told.take_tried();
+        cluster.request_all(TRY_NEW_COMMAND)?;
+        let mut result = None;
+        self.require(cluster, "the new command has a result", |told| {
+            result = told.take_tried();
+            result.is_some()
+        })?;
+        cluster.request_all(STOP)?;
+        Ok(result.flatten())
+    }
+}
+
+/// Returns the application's number for the node of a client. The application counts from 0.
+const fn writer(client: u32) -> u32 {
+    node_of(client) - 1
+}
+
+/// Forwards the reports of the application to the parent process.
+#[derive(Default)]
+struct Reporter {
+    tries_new_command: AtomicBool,
+}
+
+impl Board for Reporter {
+    fn hear(&self, report: Said) {
+        say(&Event::Application(report));
+    }
+
+    fn is_to_try(&self) -> bool {
+        self.tries_new_command.load(Ordering::Relaxed)
+    }
+}
+
+/// Runs version `V` of the application.
+pub(crate) async fn client<V: Version>(
+    network: &Network,
+    first: u64,
+    mut requests: Requests,
+) -> Result<()> {
+    let reporter = Arc::new(Reporter::default());
+    let board = reporter.clone();
+    tokio::spawn(async move {
+        while let Some(request) = requests.recv().await {
+            let tries = request == TRY_NEW_COMMAND;
+            reporter.tries_new_command.store(tries, Ordering::Relaxed);
+        }
+    });
+    let config = ConsensusConfig {
+        // Frequent snapshots make each version restore snapshots that the other version wrote.
+        snapshot_interval: 256,
+        ..ConsensusConfig::default()
+    };
+    let served = serve::<V>(network.clone(), writer(client_of(first)), config, board).await;
+    served.map_err(|error| error.to_string().into())
+}
