@@ -3,17 +3,18 @@
 //! The input is a script. After each act both machines' invariants must hold; what one is told of the other must come in order: bonded, messages in the order
 //! in which they were said, not bonded.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_base::Machine;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::Side;
-use smalti_consensus::bonds::{Bonds, Config, Event, Input, LinkId, Output};
+use smalti_consensus::bonds::{Config, Input, LinkId, Output};
 use smalti_consensus::keys::{GroupKey, WriteAccess};
+use smalti_consensus::testing::{BondsNode, instant_transport};
 
 use crate::Seed;
 use crate::script::Script;
@@ -22,10 +23,8 @@ use crate::script::Script;
 const GROUPS: usize = 3;
 /// Acts of one script. What follows is not read.
 const ACTS_MAX: usize = 300;
-/// Outputs that may follow from one input.
-const OUTPUTS_MAX: usize = 4_096;
-/// Times that a timer may run out while time moves on once.
-const TIMEOUTS_MAX: usize = 4_096;
+/// The maximum number of outputs per step, and of timeouts per act.
+const LIMIT: usize = 4_096;
 /// How far time may move in one act.
 const STEPS: [Duration; 4] = [
     Duration::from_millis(10),
@@ -70,8 +69,7 @@ pub fn seeds() -> Vec<Seed> {
 
 /// A node, and what it was told.
 struct Node {
-    machine: Bonds,
-    bonded: BTreeSet<GroupId>,
+    driver: Driver<BondsNode>,
     /// The last message that came, by group.
     heard: BTreeMap<GroupId, u64>,
     /// Frames for the other, over the present link.
@@ -80,7 +78,6 @@ struct Node {
 }
 
 struct Pair {
-    now: Instant,
     nodes: [Node; 2],
     links: u64,
     /// Numbers messages.
@@ -97,19 +94,19 @@ fn group(number: usize) -> GroupId {
 
 impl Pair {
     fn new() -> Self {
-        let nodes = [0, 1].map(|node| Node {
-            machine: Bonds::new(
-                id(node),
-                Config::default(),
-                ChaCha8Rng::from_seed([node as u8; 32]),
-            ),
-            bonded: BTreeSet::new(),
-            heard: BTreeMap::new(),
-            frames: VecDeque::new(),
-            link: None,
+        let nodes = [0, 1].map(|node| {
+            let rng = ChaCha8Rng::from_seed([node as u8; 32]);
+            let machine = BondsNode::new(id(node), Config::default(), rng);
+            let mut driver = Driver::new(machine, Instant::ZERO).with_limit(LIMIT);
+            driver.responder = instant_transport;
+            Node {
+                driver,
+                heard: BTreeMap::new(),
+                frames: VecDeque::new(),
+                link: None,
+            }
         });
         Self {
-            now: Instant::ZERO,
             nodes,
             links: 0,
             said: 0,
@@ -227,73 +224,41 @@ impl Pair {
     }
 
     fn pass(&mut self, time: Duration) {
-        let until = self.now + time;
-        for _ in 0..TIMEOUTS_MAX {
-            let due = |node: usize| Some((self.nodes[node].machine.poll_timeout()?.0, node));
-            let next = [0, 1].into_iter().filter_map(due).min();
-            let Some((at, node)) = next.filter(|(at, _)| *at <= until) else {
-                self.now = until;
-                return;
-            };
-            self.now = self.now.max(at);
-            self.nodes[node].machine.handle_timeout(self.now);
-            self.drain(node);
+        let outputs = self.nodes.each_mut().map(|node| node.driver.advance(time));
+        for (node, outputs) in outputs.into_iter().enumerate() {
+            for (_, output) in outputs {
+                self.perform(node, output);
+            }
         }
-        panic!("a machine never rests");
     }
 
     fn handle(&mut self, node: usize, input: Input) {
-        self.nodes[node].machine.handle(self.now, input);
-        self.drain(node);
+        for output in self.nodes[node].driver.input(input) {
+            self.perform(node, output);
+        }
     }
 
-    fn drain(&mut self, number: usize) {
-        for _ in 0..OUTPUTS_MAX {
-            let node = &mut self.nodes[number];
-            let Some(output) = node.machine.poll_output() else {
-                node.machine.check_invariants();
-                return;
-            };
-            match output {
-                // The script lets peers in, or nobody does.
-                Output::Judge { .. } => {}
-                // The script opens links, or nobody does.
-                Output::Dial(peer) => node.machine.handle(self.now, Input::DialFailed(peer)),
-                Output::Send { link, frame } => {
-                    if node.link == Some(link) {
-                        node.frames.push_back(frame.body());
-                    }
-                    node.machine.handle(self.now, Input::Sent(link));
-                }
-                Output::Close { link, .. } => {
-                    if node.link == Some(link) {
-                        node.link = None;
-                    }
-                    let other = &mut self.nodes[1 - number];
-                    if other.link.take_if(|it| *it == link).is_some() {
-                        other
-                            .machine
-                            .handle(self.now, Input::LinkClosed { link, code: None });
-                        self.drain(1 - number);
-                    }
-                }
-                Output::Message { group, payload, .. } => {
-                    assert!(node.bonded.contains(&group), "a message without a bond");
-                    if let Ok(number) = payload[..].try_into().map(u64::from_le_bytes) {
-                        let before = node.heard.insert(group, number);
-                        let is_next = before < Some(number) || number > self.said;
-                        assert!(is_next, "a message came twice, or too late");
-                    }
-                }
-                Output::Event(Event::Bonded { group, .. }) => {
-                    assert!(node.bonded.insert(group), "bonded twice");
-                }
-                Output::Event(Event::Unbonded { group, .. }) => {
-                    assert!(node.bonded.remove(&group), "there was no bond");
-                }
-                Output::Event(_) => {}
+    fn perform(&mut self, number: usize, output: Output) {
+        let node = &mut self.nodes[number];
+        match output {
+            Output::Send { link, frame } if node.link == Some(link) => {
+                node.frames.push_back(frame.body());
             }
+            Output::Close { link, .. } => {
+                node.link.take_if(|it| *it == link);
+                let other = 1 - number;
+                if self.nodes[other].link.take_if(|it| *it == link).is_some() {
+                    self.handle(other, Input::LinkClosed { link, code: None });
+                }
+            }
+            Output::Message { group, payload, .. } => {
+                if let Ok(number) = payload[..].try_into().map(u64::from_le_bytes) {
+                    let before = node.heard.insert(group, number);
+                    let is_next = before < Some(number) || number > self.said;
+                    assert!(is_next, "a message is duplicated or out of order");
+                }
+            }
+            _ => {}
         }
-        panic!("a machine never stops asking for things");
     }
 }

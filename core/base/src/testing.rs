@@ -14,6 +14,8 @@ pub struct Driver<M: Machine> {
     pub machine: M,
     /// The current time.
     pub now: Instant,
+    /// Answers outputs immediately, like an environment without latency. The default answers none.
+    pub responder: fn(&M::Output) -> Option<M::Input>,
     limit: usize,
 }
 
@@ -24,6 +26,7 @@ impl<M: Machine> Driver<M> {
         Self {
             machine,
             now,
+            responder: |_| None,
             limit: usize::MAX,
         }
     }
@@ -47,6 +50,9 @@ impl<M: Machine> Driver<M> {
         let mut outputs = Vec::new();
         while let Some(output) = self.machine.poll_output() {
             assert!(outputs.len() < self.limit, "a step has too many outputs");
+            if let Some(input) = (self.responder)(&output) {
+                self.machine.handle(self.now, input);
+            }
             outputs.push(output);
         }
         self.machine.check_invariants();

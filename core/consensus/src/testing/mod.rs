@@ -22,10 +22,12 @@
 //! | `seen` | the status of a member after its last step |
 //! | `promises` | the rules for messages that require durable state |
 //! | `calls` | the rules for the results of commands and reads |
+//! | `bonds` | a bonds state machine that checks its own events and frames |
 //!
 //! This module requires the `testing` feature. Applications do not need it.
 
 mod agreed;
+mod bonds;
 mod calls;
 mod cluster;
 mod disk;
@@ -43,6 +45,7 @@ mod seen;
 mod tests;
 
 pub use agreed::Agreed;
+pub use bonds::{BondsNode, instant_transport};
 use calls::Floor;
 pub use cluster::{Cluster, Hooks, Packet, node_of, peer};
 pub use disk::Disk;

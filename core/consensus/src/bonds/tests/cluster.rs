@@ -73,7 +73,7 @@ fn a_node_that_pings_seldom_is_heard_by_one_that_pings_often() {
     world.run(SECOND * 10);
     for _ in 0..600 {
         world.run(SECOND / 10);
-        assert!(world.node(0).silent.is_empty());
+        assert!(world.silent(0).is_empty());
     }
     assert_eq!(losses(&world, 0), []);
     assert_mesh(&world, &[1]);
@@ -131,7 +131,7 @@ fn the_pings_of_a_busy_link_go_with_its_messages() {
     // But for some answers to them.
     let others = world.frames - before - 2 * 600;
     assert!(others < 30, "{others} frames without a message");
-    assert!((0..2).all(|node| world.node(node).silent.is_empty()));
+    assert!((0..2).all(|node| world.silent(node).is_empty()));
 }
 
 #[test]
@@ -139,23 +139,22 @@ fn a_node_that_falls_silent_is_missed_in_all_its_groups_long_before_its_link_is_
     let numbers = [1, 2, 3];
     let mut world = World::with_groups(1, 3, &numbers);
     world.run(SECOND * 70);
-    let silent = |world: &World, at: usize| world.node(at).silent.clone();
-    assert!((0..3).all(|node| silent(&world, node).is_empty()));
+    assert!((0..3).all(|node| world.silent(node).is_empty()));
     world.set_stalled(0, 2, true);
     world.run(Duration::from_millis(300));
-    assert!(silent(&world, 0).is_empty(), "it may be a pause");
+    assert!(world.silent(0).is_empty(), "it may be a pause");
     world.run(Duration::from_millis(450));
-    assert_eq!(silent(&world, 0), numbers.map(|it| (group(it), 2)).into());
-    assert_eq!(silent(&world, 2), numbers.map(|it| (group(it), 0)).into());
-    assert!(silent(&world, 1).is_empty());
+    assert_eq!(world.silent(0), numbers.map(|it| (group(it), 2)).into());
+    assert_eq!(world.silent(2), numbers.map(|it| (group(it), 0)).into());
+    assert!(world.silent(1).is_empty());
     world.set_stalled(0, 2, false);
     world.run(SECOND);
-    assert!((0..3).all(|node| silent(&world, node).is_empty()));
+    assert!((0..3).all(|node| world.silent(node).is_empty()));
     assert_eq!(losses(&world, 0), []);
     // This node did not run itself: nobody has fallen silent.
     world.pause(1, SECOND * 3);
     world.run(SECOND * 3 + Duration::from_millis(100));
-    assert!(silent(&world, 1).is_empty());
+    assert!(world.silent(1).is_empty());
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::Machine;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
@@ -16,6 +16,7 @@ use super::super::proof::{Ends, ProofKey};
 use super::super::*;
 use super::world::{SECOND, group, key};
 use crate::keys::WriteAccess;
+use crate::testing::BondsNode;
 
 pub(super) const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 pub(super) const PEER: PeerId = PeerId::from_bytes([9; 32]);
@@ -23,8 +24,7 @@ pub(super) const EXPORTER: [u8; 32] = [7; 32];
 
 /// A machine in groups 1 and 2, and what it has said.
 pub(super) struct Case {
-    now: Instant,
-    pub(super) bonds: Bonds,
+    pub(super) driver: Driver<BondsNode>,
     outputs: Vec<Output>,
 }
 
@@ -37,8 +37,7 @@ impl Case {
     pub(super) fn of(local: PeerId, config: Config) -> Self {
         let rng = ChaCha8Rng::seed_from_u64(1);
         let mut case = Self {
-            now: Instant::from_nanos(1),
-            bonds: Bonds::new(local, config, rng),
+            driver: Driver::new(BondsNode::new(local, config, rng), Instant::from_nanos(1)),
             outputs: Vec::new(),
         };
         for number in [1, 2] {
@@ -98,15 +97,7 @@ impl Case {
     }
 
     pub(super) fn input(&mut self, input: Input) {
-        self.bonds.handle(self.now, input);
-        self.drain();
-    }
-
-    fn drain(&mut self) {
-        while let Some(output) = self.bonds.poll_output() {
-            self.outputs.push(output);
-        }
-        self.bonds.check_invariants();
+        self.outputs.extend(self.driver.input(input));
     }
 
     pub(super) fn say(&mut self, items: &[Item]) {
@@ -164,21 +155,14 @@ impl Case {
 
     fn assert_violation(&self, code: CloseCode) {
         assert_eq!(self.closed(), Some((LinkId(1), code, true)));
-        assert_eq!(self.bonds.stats().violations, 1);
-        assert_eq!(self.bonds.links(), 0);
+        assert_eq!(self.driver.machine.stats().violations, 1);
+        assert_eq!(self.driver.machine.links(), 0);
     }
 
     /// Lets time pass, with all that becomes due.
     fn pass(&mut self, time: Duration) {
-        let end = self.now + time;
-        while let Some((at, _)) = self.bonds.poll_timeout()
-            && at <= end
-        {
-            self.now = self.now.max(at);
-            self.bonds.handle_timeout(self.now);
-            self.drain();
-        }
-        self.now = end;
+        let outputs = self.driver.advance(time).into_iter();
+        self.outputs.extend(outputs.map(|(_, output)| output));
     }
 }
 
@@ -309,7 +293,7 @@ fn proofs_that_are_not_this_link_s_are_refused() {
             why,
         };
         assert_eq!(case.events(), [refused], "{what}");
-        assert_eq!(case.bonds.stats().wrong_proofs, 1);
+        assert_eq!(case.driver.machine.stats().wrong_proofs, 1);
         // The other group is not touched by it.
         case.say(&[self::offer(2, 2), message(2)]);
         let bonded = Event::Bonded {
@@ -337,7 +321,7 @@ fn a_bond_is_lost_with_a_wrong_proof() {
         why: Loss::Refused(why),
     };
     assert_eq!(events, [lost, Event::Refused { group, peer, why }]);
-    assert_eq!(case.bonds.stats().stray, 1);
+    assert_eq!(case.driver.machine.stats().stray, 1);
 }
 
 #[test]
@@ -354,7 +338,7 @@ fn a_member_of_another_group_learns_that_it_is_not_known() {
             may_write: true,
         }]
     );
-    assert_eq!(case.bonds.stats().not_member, 1);
+    assert_eq!(case.driver.machine.stats().not_member, 1);
 }
 
 #[test]
@@ -428,7 +412,7 @@ fn messages_before_a_proof_close_the_link() {
     case.input(Input::Left(group(1)));
     case.say(&[message(1)]);
     assert_eq!(case.closed(), None);
-    assert_eq!(case.bonds.stats().stray, 1);
+    assert_eq!(case.driver.machine.stats().stray, 1);
     let is_message = |output: &Output| matches!(output, Output::Message { .. });
     assert!(!case.outputs.iter().any(is_message));
 }
@@ -505,7 +489,11 @@ fn a_peer_that_takes_nothing_and_asks_much_is_given_up() {
         });
     }
     assert_eq!(frames(&case), FRAMES_UNDER_WAY_MAX);
-    assert!(case.bonds.stats().dropped > 500, "{:?}", case.bonds.stats());
+    assert!(
+        case.driver.machine.stats().dropped > 500,
+        "{:?}",
+        case.driver.machine.stats()
+    );
     // It goes on talking, so it is not silent.
     for number in 0..12 {
         case.pass(SECOND / 2);
@@ -568,15 +556,15 @@ fn a_peer_that_cannot_be_reached_is_dialled_less_and_less() {
     let groups = [group(1)].into();
     case.input(Input::Peer { peer: PEER, groups });
     let mut dials = Vec::new();
-    let end = case.now + SECOND * 120;
-    while case.now < end {
+    let end = case.driver.now + SECOND * 120;
+    while case.driver.now < end {
         while let Some(at) = case
             .outputs
             .iter()
             .position(|output| *output == Output::Dial(PEER))
         {
             case.outputs.remove(at);
-            dials.push(case.now);
+            dials.push(case.driver.now);
             assert!(dials.len() < 100, "{dials:?}");
             case.input(Input::DialFailed(PEER));
         }
@@ -613,7 +601,7 @@ fn of_crossing_links_that_of_the_smaller_id_stays() {
             let goes = LinkId(if ours_stays { theirs } else { ours });
             let closed = (goes, CloseCode::REPLACED, false);
             assert_eq!(case.closed(), Some(closed), "{peer:?}, {ours_first}");
-            assert_eq!(case.bonds.links(), 1);
+            assert_eq!(case.driver.machine.links(), 1);
         }
     }
 }
@@ -627,7 +615,7 @@ fn a_pong_measures_its_own_ping() {
         case.pass(SECOND / 100);
         let said = case.said();
         pings.extend(said.into_iter().filter_map(|item| match item {
-            Item::Ping(number) => Some((number, case.now)),
+            Item::Ping(number) => Some((number, case.driver.now)),
             _ => None,
         }));
     }
@@ -638,7 +626,7 @@ fn a_pong_measures_its_own_ping() {
         Item::Pong(pings[0].0),
         Item::Pong(u64::MAX),
     ]);
-    let info = case.bonds.topology(group(1)).next().unwrap();
+    let info = case.driver.machine.topology(group(1)).next().unwrap();
     let rtt = info.rtt.unwrap();
     assert!((100..=110).contains(&rtt.as_millis()), "{rtt:?}");
 }
@@ -687,13 +675,13 @@ fn links_of_no_use_are_few_and_short() {
         id[..8].copy_from_slice(&i.to_le_bytes());
         case.open(i as u64, PeerId::from_bytes(id), 1, EXPORTER);
     }
-    assert_eq!(case.bonds.links(), GUESTS_MAX);
+    assert_eq!(case.driver.machine.links(), GUESTS_MAX);
     assert!(matches!(
         case.closed(),
         Some((_, CloseCode::TOO_MANY, true))
     ));
     case.pass(SECOND * 6);
-    assert_eq!(case.bonds.links(), 0);
+    assert_eq!(case.driver.machine.links(), 0);
     let idle = |output: &&Output| {
         matches!(
             output,
@@ -730,7 +718,7 @@ fn a_new_run_of_the_peer_takes_the_link_s_place() {
         exporter: [8; 32],
         ..ends()
     };
-    assert_eq!(case.bonds.links(), 1);
+    assert_eq!(case.driver.machine.links(), 1);
     let mut case = Case::bonded();
     case.open(2, PEER, 2, [8; 32]);
     case.events();

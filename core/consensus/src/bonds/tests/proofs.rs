@@ -20,7 +20,7 @@ fn offer_to(case: &mut Case, peer: PeerId) -> Vec<Item> {
 fn is_refused(mut case: Case, offer: &[Item]) {
     case.say(offer);
     assert_eq!(case.said(), [refuse(1, NOT_PROVED)]);
-    assert_eq!(case.bonds.stats().wrong_proofs, 1);
+    assert_eq!(case.driver.machine.stats().wrong_proofs, 1);
 }
 
 fn own_proof_is_refused(config: Config) {

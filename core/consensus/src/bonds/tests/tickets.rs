@@ -125,7 +125,7 @@ fn is_let_in_by_its_ticket_alone(config: Config) {
     assert_eq!(case.said(), [refuse(1, CloseCode::GROUP_TICKET_REJECTED)]);
     case.say(&offer);
     assert_eq!(case.said(), [refuse(1, CloseCode::GROUP_TICKET_REJECTED)]);
-    assert_eq!(case.bonds.topology(group(1)).count(), 0);
+    assert_eq!(case.driver.machine.topology(group(1)).count(), 0);
     // Now what it has offered is held until it is known, and then taken up.
     case.input(admitted(None));
     case.say(&offer);

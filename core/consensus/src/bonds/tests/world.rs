@@ -1,8 +1,7 @@
 //! A small network of bonds: reliable ordered links with latency, cuts, stalls, crashes. It watches every frame and
 //! every event, and panics where a promise is broken.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
@@ -14,22 +13,19 @@ use smalti_base::wire::{CloseCode, Side};
 
 use super::super::*;
 use crate::keys::{GroupKey, WriteAccess};
+use crate::testing::BondsNode;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 /// The group that asks for tickets.
 pub(super) const BY_TICKET: u8 = 4;
 
 pub(super) struct Node {
-    pub(super) machine: Bonds,
+    pub(super) machine: BondsNode,
     /// Tells runs of a node apart.
     run: u32,
     incarnation: Incarnation,
     /// The groups that it is in, with the key it has.
     pub(super) groups: BTreeMap<GroupId, u8>,
-    /// What it was told.
-    bonded: BTreeSet<(GroupId, usize)>,
-    /// The members that it was said of that their nodes are silent.
-    pub(super) silent: BTreeSet<(GroupId, usize)>,
     pub(super) events: Vec<Event>,
     pub(super) received: Vec<(GroupId, usize, Bytes)>,
     /// Until when nothing happens on it.
@@ -46,10 +42,6 @@ struct Wire {
     open: [bool; 2],
     /// When the last frame sent by the end arrives.
     arrives: [Instant; 2],
-    /// Groups in which the end has sent a proof and not taken it back.
-    proofs_sent: [BTreeSet<GroupId>; 2],
-    /// Groups in which a proof has ever arrived at the end.
-    proofs_had: [BTreeSet<GroupId>; 2],
     /// Frames that the end's transport does not take while the pair is stalled.
     held: [Vec<Bytes>; 2],
 }
@@ -60,8 +52,8 @@ pub(super) struct World {
     pub(super) nodes: Vec<Option<Node>>,
     /// Of the nodes that are started from now on.
     pub(super) config: Config,
-    queue: BinaryHeap<Reverse<(Instant, u64, u64)>>,
-    happenings: BTreeMap<u64, Happening>,
+    /// Ordered by time, then by the order of scheduling.
+    queue: BTreeMap<(Instant, u64), Happening>,
     next: u64,
     pub(super) rng: ChaCha8Rng,
     wires: BTreeMap<u64, Wire>,
@@ -137,8 +129,7 @@ impl World {
                 .collect(),
             nodes: (0..size).map(|_| None).collect(),
             config: Config::default(),
-            queue: BinaryHeap::new(),
-            happenings: BTreeMap::new(),
+            queue: BTreeMap::new(),
             next: 0,
             rng: ChaCha8Rng::seed_from_u64(seed),
             wires: BTreeMap::new(),
@@ -171,12 +162,10 @@ impl World {
         let mut rng = ChaCha8Rng::seed_from_u64(self.rng.random_range(0..=u64::MAX));
         let incarnation = Incarnation::from_rng(&mut rng);
         self.nodes[index] = Some(Node {
-            machine: Bonds::new(self.ids[index], self.config.clone(), rng),
+            machine: BondsNode::new(self.ids[index], self.config.clone(), rng),
             run: self.runs,
             incarnation,
             groups: BTreeMap::new(),
-            bonded: BTreeSet::new(),
-            silent: BTreeSet::new(),
             events: Vec::new(),
             received: Vec::new(),
             paused_until: self.now,
@@ -391,7 +380,15 @@ impl World {
 
     pub(super) fn is_bonded(&self, at: usize, number: u8, with: usize) -> bool {
         let node = self.nodes[at].as_ref();
-        node.is_some_and(|node| node.bonded.contains(&(group(number), with)))
+        node.is_some_and(|node| node.machine.has_bond(group(number), self.ids[with]))
+    }
+
+    /// Returns the bonds whose peer the node has reported as unreachable.
+    pub(super) fn silent(&self, at: usize) -> BTreeSet<(GroupId, usize)> {
+        let bonds = self.node(at).machine.unreachable();
+        bonds
+            .map(|(group, peer)| (group, self.index(peer)))
+            .collect()
     }
 
     pub(super) fn are_bonded(&self, number: u8, a: usize, b: usize) -> bool {
@@ -408,28 +405,20 @@ impl World {
 
     fn schedule(&mut self, at: Instant, happening: Happening) {
         self.next += 1;
-        self.happenings.insert(self.next, happening);
-        self.queue.push(Reverse((at, self.next, self.next)));
+        self.queue.insert((at, self.next), happening);
     }
 
     pub(super) fn run(&mut self, time: Duration) {
         let end = self.now + time;
-        while let Some(Reverse((at, _, _))) = self.queue.peek()
-            && *at <= end
-        {
-            self.step();
+        while let Some(next) = self.queue.first_entry().filter(|next| next.key().0 <= end) {
+            let ((at, order), happening) = next.remove_entry();
+            self.now = self.now.max(at);
+            self.step(order, happening);
         }
         self.now = end;
     }
 
-    fn step(&mut self) {
-        let Some(Reverse((at, order, id))) = self.queue.pop() else {
-            return;
-        };
-        self.now = self.now.max(at);
-        let Some(happening) = self.happenings.remove(&id) else {
-            return;
-        };
+    fn step(&mut self, order: u64, happening: Happening) {
         let index = match &happening {
             Happening::Timer(index, _) => *index,
             Happening::Dial(_, _, to) => *to,
@@ -444,8 +433,7 @@ impl World {
             && node.paused_until > self.now
         {
             // In its old place, so that nothing overtakes it that comes while the pause is made longer.
-            self.happenings.insert(id, happening);
-            self.queue.push(Reverse((node.paused_until, order, id)));
+            self.queue.insert((node.paused_until, order), happening);
             return;
         }
         self.carry_out(happening);
@@ -466,7 +454,12 @@ impl World {
             }
             Happening::Dial(from, run, to) => self.dialled(from, run, to),
             Happening::Opened { wire } => self.open(wire, 0),
-            Happening::Arrive { wire, to, frame } => self.arrive(wire, to, frame),
+            Happening::Arrive { wire, to, frame } => {
+                if self.is_live(wire, to) {
+                    let link = LinkId(wire);
+                    self.input(self.wires[&wire].ends[to], Input::Frame { link, frame });
+                }
+            }
             Happening::Sent { wire, end } => {
                 if self.is_live(wire, end) {
                     let index = self.wires[&wire].ends[end];
@@ -537,8 +530,6 @@ impl World {
             incarnations: [from, to].map(|index| self.node(index).incarnation),
             open: [true; 2],
             arrives: [self.now + self.latency; 2],
-            proofs_sent: Default::default(),
-            proofs_had: Default::default(),
             held: Default::default(),
         };
         self.wires.insert(number, wire);
@@ -565,21 +556,6 @@ impl World {
         };
         let index = wire.ends[end];
         self.input(index, opened);
-    }
-
-    fn arrive(&mut self, number: u64, to: usize, frame: Bytes) {
-        if !self.is_live(number, to) {
-            return;
-        }
-        let wire = self.wires.get_mut(&number).unwrap();
-        for item in decode(&frame).expect("machines make good frames") {
-            if let Item::Offer { group, .. } = item {
-                wire.proofs_had[to].insert(group);
-            }
-        }
-        let index = wire.ends[to];
-        let link = LinkId(number);
-        self.input(index, Input::Frame { link, frame });
     }
 
     fn transmit(&mut self, number: u64, end: usize, frame: Bytes) {
@@ -640,10 +616,7 @@ impl World {
             }
             Output::Send { link, frame } => {
                 self.frames += 1;
-                let body = frame.body();
-                let end = self.end(link.0, index);
-                self.look_at(link.0, end, &body);
-                self.transmit(link.0, end, body);
+                self.transmit(link.0, self.end(link.0, index), frame.body());
             }
             Output::Close { link, code, .. } => {
                 let end = self.end(link.0, index);
@@ -665,10 +638,6 @@ impl World {
             } => {
                 let from = self.index(peer);
                 let node = self.nodes[index].as_mut().unwrap();
-                assert!(
-                    node.bonded.contains(&(group, from)),
-                    "a message without a bond"
-                );
                 let number = u64::from_le_bytes(payload[..8].try_into().unwrap());
                 let last = self.arrived.insert((index, from, group), number);
                 assert!(last < Some(number), "a message came twice, or too late");
@@ -678,68 +647,18 @@ impl World {
         }
     }
 
-    /// What goes over the wire keeps to the order of proofs and messages.
-    fn look_at(&mut self, number: u64, end: usize, frame: &Bytes) {
-        let wire = self.wires.get_mut(&number).unwrap();
-        for item in decode(frame).expect("machines make good frames") {
-            match item {
-                Item::Offer { group, .. } => {
-                    wire.proofs_sent[end].insert(group);
-                }
-                Item::Depart(group) => {
-                    assert!(
-                        wire.proofs_sent[end].remove(&group),
-                        "left what was never offered"
-                    );
-                }
-                Item::Message { group, .. } => assert!(
-                    wire.proofs_sent[end].contains(&group) && wire.proofs_had[end].contains(&group),
-                    "a message before both proofs"
-                ),
-                Item::Ping(_) | Item::Pong(_) | Item::Refuse { .. } => {}
-            }
-        }
-    }
-
     fn event(&mut self, index: usize, event: Event) {
-        match event {
-            Event::Bonded { group, peer, .. } => {
-                let with = self.index(peer);
-                let node = self.nodes[index].as_mut().unwrap();
-                assert!(node.bonded.insert((group, with)), "bonded twice");
-                let own = node.groups.get(&group);
-                assert!(own.is_some(), "bonded in a group that it is not in");
-                let own = own.copied();
-                // It may have left since; it cannot have had another key.
-                if let Some(peer) = &self.nodes[with]
-                    && let Some(theirs) = peer.groups.get(&group)
-                {
-                    assert_eq!(own, Some(*theirs), "bonded with another key");
-                }
-            }
-            Event::Unbonded { group, peer, .. } => {
-                let with = self.index(peer);
-                let node = self.nodes[index].as_mut().unwrap();
-                assert!(node.bonded.remove(&(group, with)), "unbonded twice");
-                node.silent.remove(&(group, with));
-            }
-            Event::Heard {
-                group,
-                peer,
-                is_heard,
-            } => {
-                let bond = (group, self.index(peer));
-                let node = self.nodes[index].as_mut().unwrap();
-                assert!(node.bonded.contains(&bond), "told without a bond");
-                match is_heard {
-                    true => drop(node.silent.remove(&bond)),
-                    false => assert!(node.silent.insert(bond), "told twice"),
-                }
-                return;
-            }
-            Event::Refused { .. } => {}
+        // The peer may have left the group since, but it cannot have had another key.
+        if let Event::Bonded { group, peer, .. } = &event
+            && let Some(peer) = &self.nodes[self.index(*peer)]
+            && let Some(theirs) = peer.groups.get(group)
+        {
+            let ours = &self.node(index).groups[group];
+            assert_eq!(ours, theirs, "bonded with another key");
         }
-        self.nodes[index].as_mut().unwrap().events.push(event);
+        if !matches!(event, Event::Heard { .. }) {
+            self.nodes[index].as_mut().unwrap().events.push(event);
+        }
     }
 
     fn index(&self, peer: PeerId) -> usize {

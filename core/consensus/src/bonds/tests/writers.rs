@@ -2,8 +2,8 @@
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::Machine;
 use smalti_base::id::{Incarnation, PeerId, Signature};
+use smalti_base::testing::Driver;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 
@@ -13,6 +13,7 @@ use super::super::proof::{Ends, ProofKey, WriteGuard};
 use super::super::*;
 use super::world::{group, key};
 use crate::keys::{WriteAccess, WriteKey};
+use crate::testing::{BondsNode, instant_transport};
 
 const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 const PEER: PeerId = PeerId::from_bytes([9; 32]);
@@ -38,16 +39,18 @@ fn reader() -> WriteAccess {
 
 /// A machine in group 1, with a link that the peer has opened.
 struct Case {
-    bonds: Bonds,
+    driver: Driver<BondsNode>,
     access: WriteAccess,
 }
 
 impl Case {
     fn new(access: WriteAccess) -> Self {
-        let bonds = Bonds::new(LOCAL, Config::default(), ChaCha8Rng::seed_from_u64(1));
-        let mut case = Self { bonds, access };
+        let node = BondsNode::new(LOCAL, Config::default(), ChaCha8Rng::seed_from_u64(1));
+        let mut driver = Driver::new(node, Instant::from_nanos(1));
+        driver.responder = instant_transport;
+        let mut case = Self { driver, access };
         case.join();
-        case.input(Input::LinkOpened {
+        case.driver.input(Input::LinkOpened {
             link: LinkId(1),
             peer: PEER,
             incarnation: Incarnation::from_bytes([1; 16]),
@@ -59,26 +62,12 @@ impl Case {
     }
 
     fn join(&mut self) -> Vec<Output> {
-        self.input(Input::Joined {
+        self.driver.input(Input::Joined {
             group: group(1),
             key: key(1),
             access: self.access.clone(),
             by_ticket: false,
         })
-    }
-
-    fn input(&mut self, input: Input) -> Vec<Output> {
-        let now = Instant::from_nanos(1);
-        self.bonds.handle(now, input);
-        let mut outputs = Vec::new();
-        while let Some(output) = self.bonds.poll_output() {
-            if let Output::Send { link, .. } = &output {
-                self.bonds.handle(now, Input::Sent(*link));
-            }
-            outputs.push(output);
-        }
-        self.bonds.check_invariants();
-        outputs
     }
 
     fn say(&mut self, items: &[Item]) -> Told {
@@ -89,7 +78,7 @@ impl Case {
         let frame = frame.finish().body();
         let link = LinkId(1);
         let mut told = Told::default();
-        for output in self.input(Input::Frame { link, frame }) {
+        for output in self.driver.input(Input::Frame { link, frame }) {
             match output {
                 Output::Send { frame, .. } => told.said.extend(decode(&frame.body()).unwrap()),
                 Output::Event(Event::Bonded { may_write, .. }) => told.bonded = Some(may_write),
@@ -234,7 +223,7 @@ fn a_bond_stays_what_it_was_made_as() {
     // So may this node, whose own proof is made anew.
     case.say(&[offer(None)]);
     for (access, proves) in [(writer(), true), (reader(), false), (writer(), true)] {
-        case.input(Input::Left(group(1)));
+        case.driver.input(Input::Left(group(1)));
         case.access = access;
         case.join();
         let told = case.say(&[offer(good())]);
@@ -272,8 +261,8 @@ fn who_oversteps_loses_its_link() {
     };
     let mut case = Case::new(reader());
     case.say(&[offer(None)]);
-    assert!(closes(&case.input(overstepped)));
-    assert_eq!(case.bonds.stats().violations, 1);
+    assert!(closes(&case.driver.input(overstepped)));
+    assert_eq!(case.driver.machine.stats().violations, 1);
     // The bond may have ended since.
     let mut case = Case::new(reader());
     case.say(&[offer(None), Item::Depart(group(1))]);
@@ -281,7 +270,7 @@ fn who_oversteps_loses_its_link() {
         group: group(1),
         peer: PEER,
     };
-    assert!(!closes(&case.input(late)));
+    assert!(!closes(&case.driver.input(late)));
 }
 
 #[test]
