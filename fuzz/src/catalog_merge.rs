@@ -136,7 +136,7 @@ impl Stage {
             5 => self.synchronise(node, (node + 1 + script.below(NODES - 1)) % NODES),
             6 => {
                 let peer = *POOL.choose(script).entry.id();
-                let done = self.nodes[node].request(self.now, Command::Remove(peer));
+                let done = self.nodes[node].request(Command::Remove(peer));
                 assert_eq!(done, Ok(()));
                 self.models[node].remove(&peer);
             }
@@ -148,7 +148,7 @@ impl Stage {
     fn gossip(&mut self, node: usize, batch: &[&Born]) {
         let born: Vec<_> = batch.iter().filter(|born| born.at <= self.now).collect();
         let records = born.iter().map(|born| born.aged(self.now)).collect();
-        self.nodes[node].gossip(self.now, records);
+        self.nodes[node].gossip(records);
         for born in born {
             // What is refused changes nothing, which `check` sees.
             let _refused = self.models[node].accept(self.now, born);
@@ -160,7 +160,7 @@ impl Stage {
         if born.at != self.now {
             return self.gossip(node, &[born]);
         }
-        let done = self.nodes[node].request(self.now, Command::Feed(born.entry.clone()));
+        let done = self.nodes[node].request(Command::Feed(born.entry.clone()));
         let expected = self.models[node].accept(self.now, born);
         assert_eq!(done, expected.map_err(RequestError::Refused));
     }
@@ -169,7 +169,7 @@ impl Stage {
     fn advance(&mut self, step: Duration) {
         self.now += step;
         for (node, model) in self.nodes.iter_mut().zip(&mut self.models) {
-            node.advance(self.now);
+            node.driver.advance(step);
             model.purge(self.now);
         }
     }
@@ -180,7 +180,7 @@ impl Stage {
             .nodes
             .get_disjoint_mut([dialer, acceptor])
             .expect("they are two");
-        nodes::synchronise(self.now, a, b);
+        nodes::synchronise(a, b);
         assert!(a.catalog().get_signed(&b.id).is_some());
         assert!(b.catalog().get_signed(&a.id).is_some());
         let before = self.models.clone();
@@ -193,11 +193,11 @@ impl Stage {
 
     /// Delivers what no node may take, and what an earlier run of the node itself has said.
     fn hear_what_is_wrong(&mut self, node: usize, script: &mut Script<'_>) {
-        let done = self.nodes[node].request(self.now, Command::Feed(POOL.refused.clone()));
+        let done = self.nodes[node].request(Command::Feed(POOL.refused.clone()));
         // Where it is outranked besides, it may be refused for that.
         assert!(matches!(done, Err(RequestError::Refused(_))), "{done:?}");
         let own = &POOL.own[node][script.below(POOL.own[node].len())];
-        self.nodes[node].hear_of_oneself(self.now, own);
+        self.nodes[node].hear_of_oneself(own);
     }
 
     /// Delivers everything to everyone, each in an order of its own.
@@ -224,7 +224,7 @@ impl Stage {
 
     fn check(&self) {
         for (node, model) in self.nodes.iter().zip(&self.models) {
-            node.check();
+            assert!(node.catalog().get_signed(&node.id).is_some());
             for peer in &POOL.peers {
                 let shown = node.catalog().get_signed(peer);
                 assert_eq!(shown, model.visible(peer), "of {peer} at {}", self.now);
@@ -239,12 +239,12 @@ pub(crate) fn session() -> Vec<SyncMessage> {
     for (i, newcomer) in (NODES..NODES + 40).enumerate() {
         let entry = Node::new(newcomer).own().clone();
         for (_, node) in nodes.iter_mut().enumerate().filter(|(n, _)| i % 20 != *n) {
-            let done = node.request(Instant::ZERO, Command::Feed(entry.clone()));
+            let done = node.request(Command::Feed(entry.clone()));
             assert_eq!(done, Ok(()));
         }
     }
     let [a, b] = &mut nodes;
-    nodes::synchronise(Instant::ZERO, a, b)
+    nodes::synchronise(a, b)
 }
 
 /// Scripts that reach every kind of act.

@@ -4,13 +4,12 @@
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_base::Machine;
-use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
-use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::id::{Incarnation, PeerId, SecretKey};
+use smalti_base::testing::Driver;
+use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
-use smalti_discovery::{
-    Command, Config, Discovery, Fingerprint, Identity, Input, Message, Output, Priority, RequestId,
-};
+use smalti_discovery::testing::{self, identity, isolated, offline};
+use smalti_discovery::{Command, Config, Fingerprint, Input, Message, Priority, RequestId};
 
 use crate::Seed;
 use crate::script::Script;
@@ -19,10 +18,8 @@ use crate::script::Script;
 const PEERS: usize = 12;
 /// Acts of one script. What follows is not read.
 const ACTS_MAX: usize = 200;
-/// Outputs that may follow from one input.
-const OUTPUTS_MAX: usize = 4_096;
-/// Times that a timer may run out while time moves on once.
-const TIMEOUTS_MAX: usize = 4_096;
+/// The maximum number of outputs per step, and of timeouts per act.
+const LIMIT: usize = 4_096;
 /// Peers in one message.
 const LISTED_MAX: usize = 8;
 /// How far time may move in one act.
@@ -67,21 +64,14 @@ pub fn seeds() -> Vec<Seed> {
 }
 
 struct Node {
-    now: Instant,
-    machine: Discovery,
+    driver: Driver<testing::Node>,
     peers: Vec<PeerAddr>,
 }
 
 impl Node {
     fn new() -> Self {
         let mut rng = ChaCha8Rng::from_seed([3; 32]);
-        let identity = Identity {
-            network: NetworkId::from("fuzz"),
-            secret_key: SecretKey::from("node"),
-            incarnation: Incarnation::from_rng(&mut rng),
-            addresses: vec![([10, 0, 0, 1], 4433).into()],
-            wall: WallTime::from_micros(1_700_000_000_000_000),
-        };
+        let identity = identity("fuzz", "node", Incarnation::from_rng(&mut rng));
         // Signing takes most of the time, so the node repeats itself seldom.
         let config = Config::builder()
             .with_purge_after(Duration::from_secs(3_600))
@@ -89,14 +79,14 @@ impl Node {
             .no_auto_bootstrap()
             .build();
         let config = config.expect("the configuration makes sense");
-        let machine = Discovery::new(Instant::ZERO, identity, config, rng);
+        let mut driver = isolated(Instant::ZERO, identity, config, rng).with_limit(LIMIT);
+        driver.responder = offline;
         let peers = (0..PEERS as u8).map(|number| {
             let id = SecretKey::from(format!("peer {number}").as_str()).peer_id();
             PeerAddr::new(id, [([10, 0, 1, number], 4433).into()])
         });
         Self {
-            now: Instant::ZERO,
-            machine,
+            driver,
             peers: peers.collect(),
         }
     }
@@ -115,18 +105,20 @@ impl Node {
                 let command = Command::Dial(self.listed(script));
                 Input::Request { request, command }
             }
-            5 => return self.pass(STEPS[script.below(STEPS.len())]),
+            5 => {
+                self.driver.advance(STEPS[script.below(STEPS.len())]);
+                return;
+            }
             _ => {
                 let len = script.below(256);
                 let (from, bytes) = (self.peer(script).id, script.take(len));
-                match Message::decode(bytes, self.machine.catalog()) {
+                match Message::decode(bytes, self.driver.machine.catalog()) {
                     Ok(message) => Input::Message { from, message },
                     Err(_) => return,
                 }
             }
         };
-        self.machine.handle(self.now, input);
-        self.drain();
+        self.driver.input(input);
     }
 
     fn peer(&self, script: &mut Script<'_>) -> PeerAddr {
@@ -142,7 +134,7 @@ impl Node {
     fn ids(&self, script: &mut Script<'_>) -> Vec<PeerId> {
         let mut ids: Vec<PeerId> = self.listed(script).into_iter().map(|it| it.id).collect();
         if script.below(2) == 0 {
-            ids.extend(self.machine.catalog().local().map(|own| *own.id()));
+            ids.extend(self.driver.machine.catalog().local().map(|own| *own.id()));
         }
         ids
     }
@@ -183,49 +175,5 @@ impl Node {
                 entries: Vec::new(),
             },
         }
-    }
-
-    /// Lets time pass, and the machine do what is due.
-    fn pass(&mut self, time: Duration) {
-        let until = self.now + time;
-        for _ in 0..TIMEOUTS_MAX {
-            let due = self.machine.poll_timeout().filter(|(at, _)| *at <= until);
-            let Some((at, _)) = due else {
-                self.now = until;
-                return;
-            };
-            self.now = self.now.max(at);
-            self.machine.handle_timeout(self.now);
-            self.drain();
-        }
-        panic!("the machine never rests");
-    }
-
-    /// Carries out what the machine wants. Nobody answers but by the script.
-    fn drain(&mut self) {
-        for _ in 0..OUTPUTS_MAX {
-            let Some(output) = self.machine.poll_output() else {
-                self.machine.check_invariants();
-                return;
-            };
-            match output {
-                Output::Probe(peer) => {
-                    let (peer, sample) = (peer.id, None);
-                    self.machine.handle(self.now, Input::Rtt { peer, sample });
-                }
-                Output::SyncOpen { session, .. } => {
-                    let cause = None;
-                    self.machine
-                        .handle(self.now, Input::SyncClosed { session, cause });
-                }
-                Output::Send(_, message) => {
-                    let wire = message.encode();
-                    let again = Message::decode(&wire, self.machine.catalog());
-                    assert_eq!(again.as_ref(), Ok(&message), "what is said can be read");
-                }
-                _ => {}
-            }
-        }
-        panic!("the machine never stops asking for things");
     }
 }

@@ -23,6 +23,8 @@ mod records;
 mod rtt;
 mod selection;
 mod sync;
+#[cfg(feature = "testing")]
+pub mod testing;
 pub mod tickets;
 
 pub use bootstrap_peer::BootstrapPeer;

@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_base::Machine;
-use smalti_base::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::id::{Digest, Incarnation, PeerId, SecretKey};
+use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::PeerAddr;
+use smalti_discovery::testing::{self, identity, isolated, offline};
 use smalti_discovery::{
-    Aged, Catalog, Command, Config, Discovery, Identity, Input, Message, Output, RequestError,
-    RequestId, SessionId, SyncMessage, VerifiedEntry,
+    Aged, Catalog, Command, Config, Identity, Input, Message, Output, RequestError, RequestId,
+    SessionId, SyncMessage, VerifiedEntry,
 };
 
 use super::pool::{PURGE_AFTER, WALL};
@@ -23,12 +24,10 @@ pub(super) const RAISE_TIME_MAX: Duration = Duration::from_secs(60);
 /// The peer that all gossip comes from.
 const NEIGHBOUR: PeerId = PeerId::from_bytes([1; 32]);
 
-/// Outputs that may follow from one input, the answers that the driver gives included.
-const OUTPUTS_MAX: usize = 4_096;
+/// The maximum number of outputs per step, and of timeouts per act.
+const LIMIT: usize = 4_096;
 /// Messages of one session.
 const MESSAGES_MAX: usize = 256;
-/// Calls of `handle_timeout` while time moves on once.
-const TIMEOUTS_MAX: usize = 4_096;
 
 /// The key of the peer or node called `name`.
 pub(super) fn key(name: &str) -> SecretKey {
@@ -36,15 +35,17 @@ pub(super) fn key(name: &str) -> SecretKey {
 }
 
 /// A machine that starts when its wall clock reads `wall`.
-pub(super) fn discovery(name: &str, network: &str, wall: WallTime, run: &str) -> Discovery {
+pub(super) fn discovery(
+    name: &str,
+    network: &str,
+    wall: WallTime,
+    run: &str,
+) -> Driver<testing::Node> {
     let seed = *Digest::of("fuzz", &[name.as_bytes(), run.as_bytes()]).as_bytes();
     let mut rng = ChaCha8Rng::from_seed(seed);
     let identity = Identity {
-        network: NetworkId::from(network),
-        secret_key: key(name),
-        incarnation: Incarnation::from_rng(&mut rng),
-        addresses: vec![([10, 0, 0, 1], 4433).into()],
         wall,
+        ..identity(network, name, Incarnation::from_rng(&mut rng))
     };
     let config = Config::builder()
         .with_purge_after(PURGE_AFTER)
@@ -55,63 +56,77 @@ pub(super) fn discovery(name: &str, network: &str, wall: WallTime, run: &str) ->
         .no_auto_bootstrap()
         .build()
         .expect("the configuration makes sense");
-    Discovery::new(Instant::ZERO, identity, config, rng)
+    let mut driver = isolated(Instant::ZERO, identity, config, rng).with_limit(LIMIT);
+    driver.responder = offline;
+    driver.drain();
+    driver
 }
 
-/// The one session that the driver carries. Others, which machines open of themselves, are closed at once.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Session {
-    None,
-    /// The machine is asked to open one with this peer.
-    Expected(PeerId),
-    Open(SessionId),
-}
-
-/// What one end of a session says to the other.
-enum Said {
-    Message(SyncMessage),
-    Close,
-}
-
-/// Synchronises two nodes, the messages going over the wire, and gives what they said.
+/// Synchronises the catalogs of two nodes, and returns the messages that they exchange.
 ///
 /// # Panics
-/// Where the session does not come to a good end.
-pub(super) fn synchronise(
-    now: Instant,
-    dialer: &mut Node,
-    acceptor: &mut Node,
-) -> Vec<SyncMessage> {
-    let mut messages = Vec::new();
+/// Panics if the session does not complete successfully.
+pub(super) fn synchronise(dialer: &mut Node, acceptor: &mut Node) -> Vec<SyncMessage> {
     let peer = PeerAddr::new(acceptor.id, [([10, 0, 0, 1], 4433).into()]);
-    dialer.session = Session::Expected(acceptor.id);
+    let (request, command) = (RequestId(0), Command::SyncWith(peer));
+    // This session must stay open, although `offline` closes all others.
+    dialer.driver.responder = |_| None;
+    let outputs = dialer.driver.input(Input::Request { request, command });
+    dialer.driver.responder = offline;
+    let outgoing = outputs.iter().find_map(|output| match output {
+        Output::SyncOpen { session, .. } => Some(*session),
+        _ => None,
+    });
     let session = SessionId::Incoming(acceptor.sessions_accepted);
     acceptor.sessions_accepted += 1;
-    acceptor.session = Session::Open(session);
-    let (request, command) = (RequestId(0), Command::SyncWith(peer));
-    dialer.handle(now, Input::Request { request, command });
     let peer = dialer.id;
-    acceptor.handle(now, Input::SyncOpened { session, peer });
-    while dialer.done.is_none() {
-        assert!(messages.len() < MESSAGES_MAX, "a session without an end");
-        let said = dialer.carry(now, acceptor, &mut messages);
-        let answered = acceptor.carry(now, dialer, &mut messages);
-        assert!(said || answered, "both ends of a session wait");
+    let accepted = acceptor.driver.input(Input::SyncOpened { session, peer });
+
+    // Index 0 is the dialer, and index 1 the acceptor.
+    let sessions = [outgoing.expect("the dialer opens a session"), session];
+    let mut is_open = [true; 2];
+    let drivers = [&mut dialer.driver, &mut acceptor.driver];
+    let mut queue: VecDeque<_> = outputs.into_iter().map(|output| (0, output)).collect();
+    queue.extend(accepted.into_iter().map(|output| (1, output)));
+    let (mut messages, mut done) = (Vec::new(), None);
+    while let Some((from, output)) = queue.pop_front() {
+        assert!(messages.len() < MESSAGES_MAX, "the session does not end");
+        let (to, session) = (1 - from, sessions[1 - from]);
+        let input = match output {
+            Output::SyncSend {
+                session: of,
+                message,
+            } if of == sessions[from] => {
+                // The receiver verifies the entries that its catalog does not have.
+                let decoded = SyncMessage::decode(&message.encode(), drivers[to].machine.catalog());
+                assert_eq!(decoded.as_ref(), Ok(&message));
+                messages.push(message.clone());
+                Input::SyncMessage { session, message }
+            }
+            Output::SyncClose { session: of } if of == sessions[from] => {
+                is_open[from] = false;
+                let cause = None;
+                Input::SyncClosed { session, cause }
+            }
+            Output::Done { result, .. } => {
+                done = Some(result);
+                continue;
+            }
+            _ => continue,
+        };
+        if is_open[to] {
+            let outputs = drivers[to].input(input);
+            queue.extend(outputs.into_iter().map(|output| (to, output)));
+        }
     }
-    dialer.carry(now, acceptor, &mut messages);
-    acceptor.carry(now, dialer, &mut messages);
-    assert_eq!(dialer.done.take(), Some(Ok(())));
+    assert_eq!(done, Some(Ok(())));
     messages
 }
 
-/// A machine under test and what the driver keeps for it.
+/// A node under test.
 pub(super) struct Node {
     pub(super) id: PeerId,
-    machine: Discovery,
-    session: Session,
-    /// What the machine has said in that session.
-    said: VecDeque<Said>,
-    done: Option<Result<(), RequestError>>,
+    pub(super) driver: Driver<testing::Node>,
     sessions_accepted: u64,
     /// The greatest entry heard under its own name.
     outbid: Option<VerifiedEntry>,
@@ -120,48 +135,38 @@ pub(super) struct Node {
 impl Node {
     pub(super) fn new(number: usize) -> Self {
         let name = format!("node {number}");
-        let machine = discovery(&name, NETWORK, WALL, "under test");
-        let own = machine.catalog().local().expect("a node knows itself");
-        let mut node = Self {
-            id: *own.id(),
-            machine,
-            session: Session::None,
-            said: VecDeque::new(),
-            done: None,
+        Self {
+            id: key(&name).peer_id(),
+            driver: discovery(&name, NETWORK, WALL, "under test"),
             sessions_accepted: 0,
             outbid: None,
-        };
-        node.drain(Instant::ZERO);
-        node
+        }
     }
 
-    pub(super) const fn catalog(&self) -> &Catalog {
-        self.machine.catalog()
+    pub(super) fn catalog(&self) -> &Catalog {
+        self.driver.machine.catalog()
     }
 
     pub(super) fn own(&self) -> &VerifiedEntry {
         self.catalog().local().expect("a node knows itself")
     }
 
-    pub(super) fn gossip(&mut self, now: Instant, records: Vec<Aged<VerifiedEntry>>) {
-        let from = NEIGHBOUR;
-        let message = Message::Gossip { records };
-        self.handle(now, Input::Message { from, message });
+    pub(super) fn gossip(&mut self, records: Vec<Aged<VerifiedEntry>>) {
+        let (from, message) = (NEIGHBOUR, Message::Gossip { records });
+        self.driver.input(Input::Message { from, message });
     }
 
-    pub(super) fn request(&mut self, now: Instant, command: Command) -> Result<(), RequestError> {
-        let request = RequestId(0);
-        self.handle(now, Input::Request { request, command });
-        self.done.take().expect("such a request is done at once")
+    pub(super) fn request(&mut self, command: Command) -> Result<(), RequestError> {
+        testing::request(&mut self.driver, command)
     }
 
-    pub(super) fn hear_of_oneself(&mut self, now: Instant, entry: &VerifiedEntry) {
+    pub(super) fn hear_of_oneself(&mut self, entry: &VerifiedEntry) {
         let before = self.own().clone();
         let record = Aged {
             entry: entry.clone(),
             age_ms: 0,
         };
-        self.gossip(now, vec![record]);
+        self.gossip(vec![record]);
         assert!(self.own().precedence(&before).is_ge(), "a node went back");
         let outbid = self.outbid.get_or_insert_with(|| entry.clone());
         if entry.precedence(outbid).is_gt() {
@@ -174,110 +179,5 @@ impl Node {
             let is_above = self.own().precedence(outbid).is_gt();
             assert!(is_above, "{:?} is not above {outbid:?}", self.own());
         }
-    }
-
-    pub(super) fn check(&self) {
-        self.machine.check_invariants();
-        assert!(self.catalog().get_signed(&self.id).is_some());
-    }
-
-    /// Lets time pass until `until`, waking the machine whenever it asks for it.
-    pub(super) fn advance(&mut self, until: Instant) {
-        for _ in 0..TIMEOUTS_MAX {
-            let due = self.machine.poll_timeout().filter(|(at, _)| *at <= until);
-            let Some((at, reason)) = due else {
-                return;
-            };
-            self.machine.handle_timeout(at);
-            self.drain(at);
-            let next = self.machine.poll_timeout();
-            let is_served = next.is_none_or(|(next, _)| next > at);
-            assert!(is_served, "a timeout stays due: {reason}");
-        }
-        panic!("the machine never rests");
-    }
-
-    /// Carries what this end of the session has said to the other; whether that was anything.
-    fn carry(&mut self, now: Instant, to: &mut Self, messages: &mut Vec<SyncMessage>) -> bool {
-        let mut any = false;
-        while let Some(said) = self.said.pop_front() {
-            any = true;
-            let Session::Open(session) = to.session else {
-                continue;
-            };
-            match said {
-                Said::Message(message) => {
-                    let wire = message.encode();
-                    let decoded = SyncMessage::decode(&wire, to.catalog());
-                    let decoded = decoded.expect("what a machine says can be decoded");
-                    assert_eq!(decoded, message);
-                    messages.push(message);
-                    let message = decoded;
-                    to.handle(now, Input::SyncMessage { session, message });
-                }
-                Said::Close => {
-                    to.session = Session::None;
-                    to.handle(
-                        now,
-                        Input::SyncClosed {
-                            session,
-                            cause: None,
-                        },
-                    );
-                }
-            }
-        }
-        any
-    }
-
-    fn handle(&mut self, now: Instant, input: Input) {
-        self.machine.handle(now, input);
-        self.drain(now);
-    }
-
-    /// Carries out what the machine wants done.
-    fn drain(&mut self, now: Instant) {
-        for _ in 0..OUTPUTS_MAX {
-            let Some(output) = self.machine.poll_output() else {
-                return;
-            };
-            match output {
-                Output::Probe(peer) => {
-                    let (peer, sample) = (peer.id, None);
-                    self.machine.handle(now, Input::Rtt { peer, sample });
-                }
-                Output::SyncOpen { session, peer } => {
-                    if self.session == Session::Expected(peer.id) {
-                        self.session = Session::Open(session);
-                    } else {
-                        self.machine.handle(
-                            now,
-                            Input::SyncClosed {
-                                session,
-                                cause: None,
-                            },
-                        );
-                    }
-                }
-                Output::SyncSend { session, message } if self.session == Session::Open(session) => {
-                    self.said.push_back(Said::Message(message));
-                }
-                Output::SyncClose { session } if self.session == Session::Open(session) => {
-                    self.said.push_back(Said::Close);
-                    self.session = Session::None;
-                }
-                Output::Done { result, .. } => self.done = Some(result),
-                // A dial is never answered: the machine gives it up in its own time.
-                Output::Connect(_)
-                | Output::Disconnect(_)
-                | Output::Send(..)
-                | Output::SyncSend { .. }
-                | Output::SyncClose { .. }
-                | Output::Event(_)
-                | Output::CatalogChanged { .. }
-                | Output::Left => {}
-            }
-        }
-        panic!("the machine never stops asking for things");
     }
 }

@@ -2,10 +2,10 @@
 
 use std::sync::LazyLock;
 
-use smalti_base::Machine;
 use smalti_base::id::{PeerId, Tag};
 use smalti_base::time::{Duration, Instant, WallTime};
-use smalti_discovery::{Aged, Command, Discovery, Input, LocalChange, RequestId, VerifiedEntry};
+use smalti_discovery::testing::{EPOCH, request};
+use smalti_discovery::{Aged, Command, LocalChange, VerifiedEntry};
 
 use super::NODES;
 use super::nodes::{NETWORK, discovery, key};
@@ -16,7 +16,7 @@ pub(super) const PURGE_AFTER: Duration = Duration::from_secs(300);
 /// Time between two entries of one peer.
 pub(super) const GAP: Duration = Duration::from_secs(40);
 /// The wall clock of every node at its start.
-pub(super) const WALL: WallTime = WallTime::from_micros(1_700_000_000_000_000);
+pub(super) const WALL: WallTime = WallTime::from_micros(EPOCH);
 
 /// Peers that speak.
 const PEERS: usize = 3;
@@ -106,18 +106,19 @@ fn lives(name: &str) -> Vec<Born> {
 
 /// What one run of a peer says, from its start to its departure.
 fn life(name: &str, network: &str, wall: WallTime, twin: u32) -> impl Iterator<Item = Born> {
-    let mut machine = discovery(name, network, wall, &format!("twin {twin}"));
+    let mut driver = discovery(name, network, wall, &format!("twin {twin}"));
     (0..ENTRIES_PER_RUN).map(move |i| {
         let at = Instant::ZERO + GAP * i;
-        match i {
-            0 => {}
-            _ if i + 1 == ENTRIES_PER_RUN => command(&mut machine, at, Command::Leave),
-            _ => {
-                let tags = vec![Tag::from(format!("change {i}"))];
-                command(&mut machine, at, Command::Local(LocalChange::AddTags(tags)));
-            }
+        driver.now = at;
+        if i > 0 {
+            let command = match i + 1 {
+                ENTRIES_PER_RUN => Command::Leave,
+                _ => Command::Local(LocalChange::AddTags(vec![Tag::from(format!("change {i}"))])),
+            };
+            request(&mut driver, command).expect("the command is valid");
         }
-        let entry = machine.catalog().local().expect("a node knows itself");
+        let entry = driver.machine.catalog().local();
+        let entry = entry.expect("a node knows itself");
         Born {
             at,
             entry: entry.clone(),
@@ -128,10 +129,4 @@ fn life(name: &str, network: &str, wall: WallTime, twin: u32) -> impl Iterator<I
 fn first(name: &str, network: &str, wall: WallTime) -> VerifiedEntry {
     let born = life(name, network, wall, 0).next();
     born.expect("a run begins with an entry").entry
-}
-
-fn command(machine: &mut Discovery, now: Instant, command: Command) {
-    let request = RequestId(0);
-    machine.handle(now, Input::Request { request, command });
-    while machine.poll_output().is_some() {}
 }

@@ -6,8 +6,9 @@ use smalti_base::id::{Incarnation, NetworkId};
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_base::wire::PeerAddr;
+use smalti_discovery::testing::Node;
 use smalti_discovery::{
-    Config, Discovery, Event, Identity, Input, Message, Output, RequestError, SyncMessage,
+    Config, Event, Identity, Input, Message, Output, RequestError, SyncMessage,
 };
 use smalti_sim::bare::{Context, Environment, LinkEvent, World};
 use smalti_sim::faults::Fault;
@@ -25,7 +26,7 @@ use crate::Coverage;
 pub(super) type Ctx = Context<Input, Scheduled>;
 
 /// Machines in their environment.
-pub(super) type Overlay = World<Discovery, Network>;
+pub(super) type Overlay = World<Node, Network>;
 
 /// How long a probe of a peer that does not answer takes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,10 +159,10 @@ impl Network {
     }
 }
 
-impl Environment<Discovery> for Network {
+impl Environment<Node> for Network {
     type Event = Scheduled;
 
-    fn start(&mut self, node: NodeIndex, _: u32, ctx: &mut Ctx) -> Discovery {
+    fn start(&mut self, node: NodeIndex, _: u32, ctx: &mut Ctx) -> Node {
         let streams = ctx.streams_of(node);
         let incarnation = Incarnation::from_rng(&mut streams.stream("incarnation"));
         let (now, wall) = (ctx.monotonic(node), ctx.wall(node));
@@ -187,7 +188,7 @@ impl Environment<Discovery> for Network {
         };
         let mut config = self.config.clone();
         config.bootstrap = bootstrap.into_iter().map(Into::into).collect();
-        Discovery::new(now, identity, config, streams.stream("discovery"))
+        Node::new(now, identity, config, streams.stream("discovery"))
     }
 
     fn output(&mut self, node: NodeIndex, output: Output, ctx: &mut Ctx) {
@@ -268,7 +269,7 @@ impl Environment<Discovery> for Network {
         }
     }
 
-    fn stepped(&mut self, node: NodeIndex, machine: &Discovery, ctx: &mut Ctx) {
+    fn stepped(&mut self, node: NodeIndex, machine: &Node, ctx: &mut Ctx) {
         let member = self.members.member_mut(node);
         let is_alone = machine.neighbours().is_empty();
         if is_alone && !member.is_alone {

@@ -4,7 +4,8 @@ use smalti_base::id::Tag;
 use smalti_base::time::{Duration, WallTime};
 
 use super::super::*;
-use super::harness::{EPOCH, Net};
+use super::harness::Net;
+use crate::testing::EPOCH;
 
 const SIZE: usize = 6;
 /// Short, so that a run sees what was purged forgotten.

@@ -1,7 +1,6 @@
 //! A small network of discovery machines: reliable ordered links, latency, crashes, cuts.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -11,12 +10,10 @@ use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::PeerAddr;
 
 use super::super::*;
-
-/// Wall time at the start of every simulation, in microseconds.
-pub(super) const EPOCH: u64 = 1_700_000_000_000_000;
+use crate::testing::{self, EPOCH};
 
 pub(super) struct Node {
-    pub(super) machine: Discovery,
+    pub(super) machine: testing::Node,
     /// Tells runs of a node apart: what was under way to an earlier run is lost.
     run: u32,
     pub(super) events: Vec<Event>,
@@ -30,7 +27,8 @@ pub(super) struct Net {
     pub(super) nodes: BTreeMap<PeerId, Node>,
     keys: Vec<SecretKey>,
     pub(super) ids: Vec<PeerId>,
-    queue: BinaryHeap<Reverse<Scheduled>>,
+    /// Ordered by time, then by the order of scheduling.
+    queue: BTreeMap<(Instant, u64), Happening>,
     next: u64,
     rng: ChaCha8Rng,
     /// Links that are up, by their ends, with a number for each time they come up.
@@ -47,29 +45,6 @@ pub(super) struct Net {
     pub(super) steps: u64,
     pub(super) check: bool,
 }
-
-/// Ordered by time, then by when it was scheduled.
-struct Scheduled(Instant, u64, Happening);
-
-impl Ord for Scheduled {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.0, self.1).cmp(&(other.0, other.1))
-    }
-}
-
-impl PartialOrd for Scheduled {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Scheduled {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Scheduled {}
 
 enum Happening {
     Timer(PeerId, u32),
@@ -88,7 +63,7 @@ impl Net {
             nodes: BTreeMap::new(),
             ids: keys.iter().map(SecretKey::peer_id).collect(),
             keys,
-            queue: BinaryHeap::new(),
+            queue: BTreeMap::new(),
             next: 0,
             rng: ChaCha8Rng::seed_from_u64(seed),
             links: BTreeMap::new(),
@@ -134,7 +109,7 @@ impl Net {
         self.runs += 1;
         let id = self.ids[index];
         let node = Node {
-            machine: Discovery::new(self.now, identity, config, rng),
+            machine: testing::Node::new(self.now, identity, config, rng),
             run: self.runs,
             events: Vec::new(),
             done: BTreeMap::new(),
@@ -152,24 +127,7 @@ impl Net {
         for other in self.ids.clone() {
             self.unlink(id, other, true);
         }
-        let dead = |(a, b): &(PeerId, PeerId)| *a == id || *b == id;
-        let gone: Vec<_> = self
-            .sessions
-            .iter()
-            .filter(|((a, _), (b, _))| dead(&(*a, *b)))
-            .map(|(key, other)| (*key, *other))
-            .collect();
-        for (key, (peer, session)) in gone {
-            self.sessions.remove(&key);
-            self.input_later(
-                peer,
-                None,
-                Input::SyncClosed {
-                    session,
-                    cause: None,
-                },
-            );
-        }
+        self.break_sessions(|a, b| a == id || b == id);
     }
 
     /// Makes links between `a` and `b` impossible, or possible again.
@@ -178,23 +136,7 @@ impl Net {
         if is_cut {
             self.cut.extend([(a, b), (b, a)]);
             self.unlink(a, b, true);
-            let gone: Vec<_> = self
-                .sessions
-                .iter()
-                .filter(|((x, _), (y, _))| (*x, *y) == (a, b) || (*x, *y) == (b, a))
-                .map(|(key, _)| *key)
-                .collect();
-            for (peer, session) in gone {
-                self.sessions.remove(&(peer, session));
-                self.input_later(
-                    peer,
-                    None,
-                    Input::SyncClosed {
-                        session,
-                        cause: None,
-                    },
-                );
-            }
+            self.break_sessions(|x, y| (x, y) == (a, b) || (x, y) == (b, a));
         } else {
             self.cut.remove(&(a, b));
             self.cut.remove(&(b, a));
@@ -212,6 +154,20 @@ impl Net {
 
     pub(super) fn break_link(&mut self, a: PeerId, b: PeerId) {
         self.unlink(a, b, true);
+    }
+
+    /// Ends the sessions between the pairs of nodes that `is_broken` selects.
+    fn break_sessions(&mut self, is_broken: impl Fn(PeerId, PeerId) -> bool) {
+        let sessions = self.sessions.clone().into_iter();
+        for (end, other) in sessions.filter(|(end, other)| is_broken(end.0, other.0)) {
+            self.sessions.remove(&end);
+            self.close_later(other);
+        }
+    }
+
+    fn close_later(&mut self, (node, session): (PeerId, SessionId)) {
+        let cause = None;
+        self.input_later(node, None, Input::SyncClosed { session, cause });
     }
 
     fn unlink(&mut self, a: PeerId, b: PeerId, tell_both: bool) {
@@ -246,8 +202,7 @@ impl Net {
 
     fn schedule(&mut self, at: Instant, happening: Happening) {
         self.next += 1;
-        self.queue
-            .push(Reverse(Scheduled(at, self.next, happening)));
+        self.queue.insert((at, self.next), happening);
     }
 
     fn input_later(&mut self, to: PeerId, link: Option<u64>, input: Input) {
@@ -303,7 +258,7 @@ impl Net {
                 self.schedule(at, Happening::Open(id, session, peer.id));
                 // What follows at once is held back until the session is open.
                 self.sessions
-                    .insert((id, session), (peer.id, incoming(self.next)));
+                    .insert((id, session), (peer.id, SessionId::Incoming(self.next)));
             }
             Output::SyncSend { session, message } => {
                 if let Some(bytes) = &mut self.sync_bytes {
@@ -316,14 +271,7 @@ impl Net {
             Output::SyncClose { session } => {
                 if let Some((peer, other)) = self.sessions.remove(&(id, session)) {
                     self.sessions.remove(&(peer, other));
-                    self.input_later(
-                        peer,
-                        None,
-                        Input::SyncClosed {
-                            session: other,
-                            cause: None,
-                        },
-                    );
+                    self.close_later((peer, other));
                 }
             }
             Output::Probe(peer) => {
@@ -340,13 +288,8 @@ impl Net {
             Output::Event(event) => self.nodes.get_mut(&id).unwrap().events.push(event),
             Output::CatalogChanged { .. } => {}
             Output::Done { request, result } => {
-                let done = self
-                    .nodes
-                    .get_mut(&id)
-                    .unwrap()
-                    .done
-                    .insert(request.0, result);
-                assert_eq!(done, None, "a request was done twice");
+                let node = self.nodes.get_mut(&id).unwrap();
+                node.done.insert(request.0, result);
             }
             Output::Left => self.nodes.get_mut(&id).unwrap().has_left = true,
         }
@@ -373,14 +316,11 @@ impl Net {
                     return true;
                 }
             }
-            let next = self.queue.peek().map_or(end, |Reverse(next)| next.0);
-            if next >= end {
+            let Some(next) = self.queue.first_entry().filter(|next| next.key().0 < end) else {
                 self.now = end;
                 return condition(self);
-            }
-            let Some(Reverse(Scheduled(at, _, happening))) = self.queue.pop() else {
-                continue;
             };
+            let ((at, _), happening) = next.remove_entry();
             self.now = at;
             self.step(happening);
         }
@@ -440,14 +380,7 @@ impl Net {
                 };
                 if !self.can_reach(&id, &peer) {
                     self.sessions.remove(&(id, session));
-                    self.input_later(
-                        id,
-                        None,
-                        Input::SyncClosed {
-                            session,
-                            cause: None,
-                        },
-                    );
+                    self.close_later((id, session));
                     return;
                 }
                 self.sessions.insert((peer, other), (id, session));
@@ -506,8 +439,4 @@ impl Net {
         }
         reached.len() == running.len()
     }
-}
-
-const fn incoming(number: u64) -> SessionId {
-    SessionId::Incoming(number)
 }

@@ -9,7 +9,7 @@ use super::super::entry::Content;
 use super::super::io::Refusal;
 use super::super::records::{Merged, Records};
 use super::super::*;
-use super::harness::EPOCH;
+use crate::testing::EPOCH;
 
 pub(super) fn key(index: u64) -> SecretKey {
     SecretKey::from(format!("peer {index}").as_str())

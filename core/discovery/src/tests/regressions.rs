@@ -1,11 +1,12 @@
 //! Defects that were found once, each with what brought it about.
 
-use smalti_base::id::{Incarnation, NetworkId, SecretKey, Tag};
+use smalti_base::id::{Incarnation, Tag};
 use smalti_base::time::{Duration, WallTime};
 
 use super::super::*;
 use super::laws::entry;
 use super::single::Single;
+use crate::testing::identity;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -32,11 +33,8 @@ fn a_node_moves_above_an_earlier_run_however_far_ahead_its_clock_was() {
     let former = Discovery::new(
         single.now,
         Identity {
-            network: NetworkId::from("test"),
-            secret_key: SecretKey::from("single"),
-            incarnation: Incarnation::from_bytes([8; 16]),
-            addresses: Vec::new(),
             wall: future,
+            ..identity("test", "single", Incarnation::from_bytes([8; 16]))
         },
         Config::default(),
         rand::SeedableRng::seed_from_u64(2),
@@ -59,7 +57,7 @@ fn a_node_that_every_dial_fails_at_once_does_not_dial_without_pause() {
     }
     let mut dials = 0;
     for _ in 0..600 {
-        for (_, output) in single.pass(Duration::from_millis(100)) {
+        for (_, output) in single.advance(Duration::from_millis(100)) {
             if let Output::Connect(peer) = output {
                 dials += 1;
                 single.input(Input::ConnectFailed(peer.id));

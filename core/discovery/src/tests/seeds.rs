@@ -78,7 +78,7 @@ fn a_bootstrap_peer_without_an_id_is_whoever_answers() {
     // The first dial was made at the start; it fails, and so does the machine that is there first.
     single.input(Input::ConnectFailed(stand_in.id));
     for answers in [1, 2] {
-        let dialled = single.pass(Duration::from_secs(5));
+        let dialled = single.advance(Duration::from_secs(5));
         let is_dial = |output: &Output| *output == Output::Connect(stand_in.clone());
         assert!(dialled.iter().any(|(_, output)| is_dial(output)));
         let peer = peer(answers).id;
@@ -93,7 +93,7 @@ fn a_bootstrap_peer_without_an_id_is_whoever_answers() {
         assert!(asked.iter().any(is_join), "{asked:?}");
         single.neighbour(answers, Priority::Low);
         assert!(single.machine.neighbours().contains(&peer));
-        let after = single.pass(Duration::from_secs(20));
+        let after = single.advance(Duration::from_secs(20));
         assert!(!after.iter().any(|(_, output)| is_dial(output)));
         single.input(Input::Disconnected(peer));
     }
@@ -103,7 +103,7 @@ fn a_bootstrap_peer_without_an_id_is_whoever_answers() {
 fn dials(single: &mut Single, index: u64, seconds: u64) -> Vec<Instant> {
     let mut dials = Vec::new();
     for _ in 0..seconds * 10 {
-        for (at, output) in single.pass(Duration::from_millis(100)) {
+        for (at, output) in single.advance(Duration::from_millis(100)) {
             if let Output::Connect(address) = output {
                 dials.extend((address.id == peer(index).id).then_some(at));
                 single.input(Input::ConnectFailed(address.id));

@@ -1,56 +1,44 @@
 //! What one machine answers to what.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::Machine;
-use smalti_base::id::{
-    GroupId, Incarnation, NetworkId, PeerId, SecretKey, StreamId, Tag, UniqueId,
-};
-use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, StreamId, Tag, UniqueId};
+use smalti_base::testing::Driver;
+use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
 
 use super::super::*;
-use super::harness::EPOCH;
 use super::laws::{entry, key};
+use crate::testing::{self, Node, identity, isolated};
 use crate::tickets::{Mark, Marks};
 
-pub(super) struct Single {
-    pub(super) machine: Discovery,
-    pub(super) now: Instant,
-    requests: u64,
+pub(super) struct Single(Driver<Node>);
+
+impl Deref for Single {
+    type Target = Driver<Node>;
+
+    fn deref(&self) -> &Driver<Node> {
+        &self.0
+    }
+}
+
+impl DerefMut for Single {
+    fn deref_mut(&mut self) -> &mut Driver<Node> {
+        &mut self.0
+    }
 }
 
 impl Single {
     pub(super) fn new(config: Config) -> Self {
-        let identity = Identity {
-            network: NetworkId::from("test"),
-            secret_key: SecretKey::from("single"),
-            incarnation: Incarnation::from_bytes([9; 16]),
-            addresses: vec![([10, 0, 0, 9], 9).into()],
-            wall: WallTime::from_micros(EPOCH),
-        };
+        let identity = identity("test", "single", Incarnation::from_bytes([9; 16]));
         let now = Instant::ZERO + Duration::from_secs(1);
-        let rng = ChaCha8Rng::seed_from_u64(1);
-        let mut single = Self {
-            machine: Discovery::new(now, identity, config, rng),
-            now,
-            requests: 0,
-        };
-        single.drain();
-        single
-    }
-
-    fn drain(&mut self) -> Vec<Output> {
-        let outputs = std::iter::from_fn(|| self.machine.poll_output()).collect();
-        self.machine.check_invariants();
-        outputs
-    }
-
-    pub(super) fn input(&mut self, input: Input) -> Vec<Output> {
-        self.machine.handle(self.now, input);
-        self.drain()
+        let mut driver = isolated(now, identity, config, ChaCha8Rng::seed_from_u64(1));
+        driver.drain();
+        Self(driver)
     }
 
     fn message(&mut self, from: PeerId, message: Message) -> Vec<Output> {
@@ -58,30 +46,7 @@ impl Single {
     }
 
     pub(super) fn request(&mut self, command: Command) -> Result<(), RequestError> {
-        self.requests += 1;
-        let request = RequestId(self.requests);
-        let outputs = self.input(Input::Request { request, command });
-        let mut results = outputs.into_iter().filter_map(|output| match output {
-            Output::Done {
-                request: done,
-                result,
-            } if done == request => Some(result),
-            _ => None,
-        });
-        results.next().expect("the request is done at once")
-    }
-
-    /// Lets time pass; gives all that was put out, with when.
-    pub(super) fn pass(&mut self, time: Duration) -> Vec<(Instant, Output)> {
-        let end = self.now + time;
-        let mut all = Vec::new();
-        while let Some((at, _)) = self.machine.poll_timeout().filter(|(at, _)| *at <= end) {
-            self.now = self.now.max(at);
-            self.machine.handle_timeout(self.now);
-            all.extend(self.drain().into_iter().map(|output| (self.now, output)));
-        }
-        self.now = end;
-        all
+        testing::request(self, command)
     }
 
     /// Peer `index` becomes a neighbour by asking.
@@ -105,7 +70,7 @@ impl Single {
             single.gossip(index, entry(index, 0, 0, 0, false));
         }
         // The announcements of each to the others are out.
-        single.pass(Duration::from_secs(3));
+        single.advance(Duration::from_secs(3));
         assert_eq!(single.machine.neighbours().len(), count as usize);
         single
     }
@@ -249,7 +214,7 @@ fn a_shuffle_walks_on_and_its_answer_goes_back_along_the_path() {
 fn a_link_that_comes_to_nothing_is_given_up() {
     let mut single = Single::new(Config::default());
     single.input(Input::Connected(peer(1).id));
-    let closed = single.pass(Duration::from_secs(11));
+    let closed = single.advance(Duration::from_secs(11));
     assert!(
         closed
             .iter()
@@ -272,7 +237,7 @@ fn entries_are_pushed_on_the_tree_and_announced_beside_it() {
     let outputs = single.gossip(0, news(1));
     assert_eq!(spread(&outputs), (vec![], vec![]));
     let later: Vec<_> = single
-        .pass(Duration::from_secs(3))
+        .advance(Duration::from_secs(3))
         .into_iter()
         .map(|(_, o)| o)
         .collect();
@@ -306,7 +271,7 @@ fn what_is_announced_and_does_not_come_is_asked_for() {
             []
         );
     }
-    let asked = single.pass(Duration::from_secs(3));
+    let asked = single.advance(Duration::from_secs(3));
     let asked: Vec<_> = asked
         .into_iter()
         .filter_map(|(_, output)| match output {
@@ -318,7 +283,7 @@ fn what_is_announced_and_does_not_come_is_asked_for() {
     // Once it is there, nobody is asked any more, and what is known is not news.
     single.gossip(0, missing);
     single.message(peer(1).id, Message::IHave { entries: vec![id] });
-    let outputs = single.pass(Duration::from_secs(3));
+    let outputs = single.advance(Duration::from_secs(3));
     assert!(
         outputs
             .iter()
@@ -343,7 +308,7 @@ fn who_sends_something_old_is_told_the_new() {
 #[test]
 fn announcements_are_spread_around_their_interval() {
     let mut single = Single::with_neighbours(1);
-    let outputs = single.pass(Duration::from_secs(3_000));
+    let outputs = single.advance(Duration::from_secs(3_000));
     let announced: Vec<_> = outputs
         .iter()
         .filter(|(_, output)| matches!(output, Output::Send(_, Message::Gossip { .. })))
@@ -375,8 +340,7 @@ fn changes_in_quick_succession_are_announced_together() {
     let mut pushed = 0;
     for index in 0..100 {
         let tags = vec![Tag::from(index.to_string())];
-        single.requests += 1;
-        let request = RequestId(single.requests);
+        let request = RequestId(index as u64);
         let command = Command::Local(LocalChange::AddTags(tags));
         let outputs = single.input(Input::Request { request, command });
         pushed += spread(&outputs).0.len();
@@ -384,7 +348,7 @@ fn changes_in_quick_succession_are_announced_together() {
             single.machine.catalog().local().unwrap().tags().len(),
             index + 1
         );
-        let outputs = single.pass(Duration::from_millis(1));
+        let outputs = single.advance(Duration::from_millis(1));
         pushed += spread(&outputs.into_iter().map(|(_, o)| o).collect::<Vec<_>>())
             .0
             .len();
@@ -518,7 +482,7 @@ fn entries_by_hand_stay_here_and_yield_to_signed_ones() {
         (info.entry, info.is_signed, info.rtt),
         (&by_hand, false, None)
     );
-    let outputs = single.pass(Duration::from_secs(60));
+    let outputs = single.advance(Duration::from_secs(60));
     let is_mine = |output: &Output| match output {
         Output::Send(_, Message::Gossip { records }) => records
             .iter()
@@ -620,7 +584,7 @@ fn a_node_whose_clock_is_behind_all_others_says_so_once_a_minute() {
             let outputs = single.gossip(0, entry(index, started, 0, 0, false));
             reports.extend(behind(&outputs).into_iter().map(|report| (second, report)));
         }
-        single.pass(Duration::from_secs(1));
+        single.advance(Duration::from_secs(1));
     }
     let report = (2, Duration::from_secs(100));
     assert_eq!(reports, [(5, report), (65, report)]);
@@ -635,7 +599,7 @@ fn peers_whose_clocks_are_ahead_of_most_do_not_make_a_node_doubt_its_own() {
             let ahead = entry(7 + index, (second + 100) * 1_000_000, 0, 0, false);
             assert_eq!(behind(&single.gossip(0, ahead)), []);
         }
-        single.pass(Duration::from_secs(1));
+        single.advance(Duration::from_secs(1));
     }
 }
 
@@ -645,10 +609,11 @@ fn what_was_ahead_before_the_clock_was_set_does_not_count() {
     single.neighbour(0, Priority::Low);
     let ahead = |second: u64| entry(1, (second + 100) * 1_000_000, 0, 0, false);
     assert_eq!(behind(&single.gossip(0, ahead(0))), []);
-    single.pass(Duration::from_secs(10));
-    single.input(Input::Wall(single.machine.wall(single.now)));
+    single.advance(Duration::from_secs(10));
+    let wall = single.machine.wall(single.now);
+    single.input(Input::Wall(wall));
     assert_eq!(behind(&single.gossip(0, ahead(10))), []);
-    single.pass(Duration::from_secs(5));
+    single.advance(Duration::from_secs(5));
     assert_eq!(behind(&single.gossip(0, ahead(15))).len(), 1);
 }
 
@@ -716,7 +681,7 @@ fn a_neighbour_that_was_lost_is_looked_for_until_it_is_heard_of() {
     let dials = |single: &mut Single, time| {
         let mut dials = Vec::new();
         for _ in 0..time {
-            for (at, output) in single.pass(Duration::from_millis(100)) {
+            for (at, output) in single.advance(Duration::from_millis(100)) {
                 if let Output::Connect(address) = output {
                     dials.extend((address.id == peer(0).id).then_some(at));
                     single.input(Input::ConnectFailed(address.id));
