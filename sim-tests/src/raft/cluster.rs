@@ -483,7 +483,7 @@ impl Environment<Driven> for Cluster {
                 }
             }
             Output::ReadFailed(_, error) => {
-                self.clients.read_failed(node, error, &mut self.coverage)
+                self.clients.read_failed(node, error, &mut self.coverage);
             }
             Output::Stopped(StopReason::Left) => {
                 self.devices[number].cancel_sync();
