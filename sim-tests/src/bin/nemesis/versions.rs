@@ -25,6 +25,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Upgrades all nodes one at a time, rolls them back, and upgrades them again.
 pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<Findings, Failure> {
+    // Only voters can block a new command, so the group must not have further members.
+    cluster.size = cluster.size.min(ConsensusConfig::default().max_voters);
     let (size, mut monitor) = (cluster.size, Monitor::default());
     for number in 1..=size {
         cluster.start_workload(number, Workload::OldVersion)?;
