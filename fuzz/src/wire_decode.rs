@@ -451,6 +451,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
                 commit: Index(3),
                 kept_from: Index(1),
                 round: 9,
+                can_wait: false,
             }),
         ),
         (

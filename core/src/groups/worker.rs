@@ -45,10 +45,6 @@ use crate::witness::witness;
 /// member and a write, is then made once.
 const EVENTS_PER_TURN_MAX: usize = 1_024;
 
-/// A group in which nothing else was said for so long lets its heartbeats wait for those of
-/// others.
-const IDLE_AFTER: Duration = Duration::from_secs(1);
-
 /// The memory in which messages are encoded, each time it is used up.
 const ENCODE_BUFFER_LEN: usize = 64 << 10;
 
@@ -121,8 +117,6 @@ pub(super) struct Worker {
     known: consensus::Surroundings,
     wait: Wait,
     closing: Closing,
-    /// When something was said last that was no heartbeat.
-    busy_at: Instant,
     level: Level,
     /// What the others can read of our commands.
     members: Members,
@@ -159,7 +153,6 @@ impl Worker {
             known: consensus::Surroundings::default(),
             wait: Wait::default(),
             closing: Closing::No,
-            busy_at: Instant::ZERO,
             level: Level::default(),
             members: Members::new(parts.machine.status().me.peer),
             agreement: Agreement::default(),
@@ -288,7 +281,6 @@ impl Worker {
                 reply,
                 sent,
             } => {
-                self.busy_at = now;
                 self.execute((now, sent), commands, cost, reply);
                 return;
             }
@@ -357,9 +349,6 @@ impl Worker {
     }
 
     fn hear(&mut self, now: Instant, peer: PeerId, envelope: Envelope) {
-        if !envelope.message.is_heartbeat() {
-            self.busy_at = now;
-        }
         if self.hear_of_member(peer, &envelope) {
             return;
         }
@@ -388,7 +377,6 @@ impl Worker {
             }
             Consistency::Weak => self.weak_reads.push(query),
             Consistency::Strong => {
-                self.busy_at = now;
                 let id = self.ask_for_read(now);
                 self.reads.insert(id, (now, query));
             }
@@ -622,11 +610,6 @@ impl Worker {
     }
 
     fn send(&mut self, peer: PeerId, envelope: &Envelope) {
-        let now = self.now();
-        let is_heartbeat = envelope.message.is_heartbeat();
-        if !is_heartbeat {
-            self.busy_at = now;
-        }
         if self.buffer.capacity() < ENCODE_BUFFER_LEN / 16 {
             self.buffer.reserve(ENCODE_BUFFER_LEN);
         }
@@ -638,7 +621,7 @@ impl Worker {
         self.outgoing.push(Outgoing {
             peer,
             payload: self.buffer.split().freeze(),
-            can_wait: is_heartbeat && now.since(self.busy_at) > IDLE_AFTER,
+            can_wait: envelope.can_wait(),
         });
     }
 

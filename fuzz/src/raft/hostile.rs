@@ -484,6 +484,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             commit: self.index(),
             kept_from: self.index(),
             round: self.number(1),
+            can_wait: false,
         }
     }
 
@@ -491,6 +492,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         AppendReply {
             term: self.term(),
             round: self.number(1),
+            can_wait: false,
             outcome: if self.chance(2) {
                 AppendOutcome::Matched(self.index())
             } else {
@@ -615,6 +617,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 Message::AppendReply(AppendReply {
                     term: append.term,
                     round: self.number(append.round),
+                    can_wait: append.can_wait,
                     outcome: match self.script.below(4) {
                         0 => self.append_reply().outcome,
                         _ => AppendOutcome::Matched(Index(end)),

@@ -467,6 +467,7 @@ async fn a_member_without_the_write_key_that_speaks_as_a_writer_loses_its_link()
         commit: Index(0),
         kept_from: Index(1),
         round: 1,
+        can_wait: false,
     };
     let batches = Vec::new();
     for message in [

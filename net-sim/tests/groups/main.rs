@@ -12,6 +12,7 @@ mod crash_loop;
 mod diverging;
 mod failover;
 mod forming;
+mod idle;
 mod journal;
 mod leaving;
 mod meeting;

@@ -57,6 +57,20 @@ impl Envelope {
             _ => peer,
         }
     }
+
+    /// Returns whether the transport may delay the message briefly, to batch it with the heartbeats
+    /// of other groups. No request waits for such a message.
+    #[must_use]
+    pub fn can_wait(&self) -> bool {
+        match &self.message {
+            Message::Append(append) => append.can_wait,
+            Message::AppendReply(reply) => reply.can_wait,
+            // These two accompany an append. An urgent append flushes the messages before it.
+            Message::Sleep { .. } => true,
+            Message::Kept(kept) => matches!(**kept, Kept::Certificate(_)),
+            _ => false,
+        }
+    }
 }
 
 /// What is said. Unless noted, a message of another generation or for another incarnation is dropped.
@@ -322,18 +336,6 @@ impl Message {
             })
         )
     }
-
-    /// Whether it says no more than that its sender is there.
-    #[must_use]
-    pub fn is_heartbeat(&self) -> bool {
-        match self {
-            Self::Append(append) => append.entries.is_empty(),
-            Self::AppendReply(_) | Self::Sleep { .. } => true,
-            // It comes with every heartbeat.
-            Self::Kept(kept) => matches!(**kept, Kept::Certificate(_)),
-            _ => false,
-        }
-    }
 }
 
 /// Of what type a member's commands are.
@@ -420,6 +422,10 @@ pub struct Append {
     pub kept_from: Index,
     /// The leader's latest round: its echo shows that the follower still followed when the round began. Or [`NO_ROUND`](Self::NO_ROUND).
     pub round: u64,
+    /// Whether this is a periodic heartbeat of an idle group, which may be delayed together with
+    /// its reply. A follower cannot infer this, because the round that confirms a strong read also
+    /// consists of empty appends.
+    pub can_wait: bool,
 }
 
 impl Append {
@@ -436,6 +442,8 @@ pub struct AppendReply {
     pub round: u64,
     /// Whether the logs agree.
     pub outcome: AppendOutcome,
+    /// Whether this acknowledges an append that [can wait](Append::can_wait).
+    pub can_wait: bool,
 }
 
 /// Whether the logs agree.

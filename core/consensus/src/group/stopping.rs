@@ -20,6 +20,9 @@ pub(crate) struct Stopping {
     until: Option<Instant>,
     /// What this member has granted as the leader.
     grant: Option<Grant>,
+    /// A request that woke this leader, and the time at which its sender repeats it. The leader
+    /// grants it as soon as the followers have replied, so that an idle group is not slower.
+    deferred: Option<(Member, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,18 +64,24 @@ impl Group {
         if self.stopping.until.is_some_and(|until| until <= now) {
             self.stopping.until = None;
         }
+        if let Some((member, until)) = self.stopping.deferred.take()
+            && now < until
+            && !self.try_grant_stop(now, member)
+        {
+            self.stopping.deferred = Some((member, until));
+        }
         if self.stopping.ask_at.is_none_or(|at| at > now) {
             return;
         }
         self.stopping.ask_at = Some(now + self.config.heartbeat_interval);
         let me = self.raft.me();
         match self.raft.leader() {
-            Some(leader) if leader == me && self.grant_stop(now, me) => self.on_may_stop(now),
-            Some(leader) if leader != me => {
+            Some(leader) if leader == me => self.on_ask_to_stop(now, me),
+            Some(leader) => {
                 self.await_answer(now);
                 self.send_to(leader, Message::AskToStop);
             }
-            _ => {}
+            None => {}
         }
     }
 
@@ -86,9 +95,21 @@ impl Group {
 
     /// A member asks whether it may be stopped.
     pub(super) fn on_ask_to_stop(&mut self, now: Instant, from: Member) {
-        if self.grant_stop(now, from) {
-            self.send_to(from, Message::MayStop);
+        let is_waking = self.raft.leading().is_some_and(|leading| leading.is_asleep);
+        if !self.try_grant_stop(now, from) && is_waking {
+            self.stopping.deferred = Some((from, now + self.config.heartbeat_interval));
         }
+    }
+
+    /// Notifies `member` if it may stop now, and returns whether it may.
+    fn try_grant_stop(&mut self, now: Instant, member: Member) -> bool {
+        let is_granted = self.grant_stop(now, member);
+        if is_granted && member == self.raft.me() {
+            self.on_may_stop(now);
+        } else if is_granted {
+            self.send_to(member, Message::MayStop);
+        }
+        is_granted
     }
 
     /// Whether `member` may be stopped: then no other one may for a while.

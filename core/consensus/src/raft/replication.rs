@@ -5,7 +5,7 @@ use smalti_base::time::Instant;
 
 use super::context::Context;
 use super::log::Log;
-use super::progress::Pace;
+use super::progress::{Pace, Progress};
 use super::state::{Raft, State};
 use crate::{
     Append, AppendOutcome, AppendReply, Entry, Envelope, Index, Member, Message, Output, Position,
@@ -28,6 +28,7 @@ impl Raft {
     pub(crate) fn replicate(&mut self, ctx: &mut Context, now: Instant, may_sleep: bool) {
         let interval = self.jittered_heartbeat(ctx, now);
         let (commit, last, kept_from) = (self.commit, self.last(), self.log.kept_from());
+        let is_quiet = self.is_quiet(now);
         let State::Leader(leading) = &mut self.state else {
             return;
         };
@@ -48,7 +49,11 @@ impl Raft {
         }
         let (from, run, generation) = (self.me.incarnation, self.run, self.generation);
         let (term, round) = (self.term, leading.round);
-        let append = |to: &Member, previous: Position, entries: Vec<Entry>, pace: Pace| {
+        let is_idle_round = is_heartbeat && is_quiet;
+        let can_wait = |progress: &Progress| {
+            is_idle_round && progress.matched == commit && progress.told_commit == commit
+        };
+        let append = |to: &Member, previous, entries: Vec<Entry>, pace: Pace, can_wait: bool| {
             // Its answer would say what the answers to the entries say.
             let is_commit_alone =
                 entries.is_empty() && pace == Pace::Replicate && !(is_heartbeat || is_round);
@@ -63,6 +68,7 @@ impl Raft {
                 } else {
                     round
                 },
+                can_wait,
             };
             let envelope = Envelope {
                 from,
@@ -101,6 +107,7 @@ impl Raft {
             if is_heartbeat {
                 progress.heartbeat();
             }
+            let can_wait = can_wait(progress);
             let mut is_told = false;
             while progress.may_send() && (progress.next <= last || !is_told) {
                 let is_probe = matches!(progress.pace, Pace::Probe { .. });
@@ -118,7 +125,7 @@ impl Raft {
                 is_told = true;
                 progress.told_commit = commit;
                 ctx.outputs
-                    .push_back(append(member, previous, entries, progress.pace));
+                    .push_back(append(member, previous, entries, progress.pace, can_wait));
             }
             let is_news = progress.told_commit < commit;
             if !is_told && (is_heartbeat || is_round || is_news) {
@@ -130,8 +137,13 @@ impl Raft {
                 };
                 progress.told_commit = commit;
                 let previous = position_or_base(&self.log, before);
-                ctx.outputs
-                    .push_back(append(member, previous, Vec::new(), progress.pace));
+                ctx.outputs.push_back(append(
+                    member,
+                    previous,
+                    Vec::new(),
+                    progress.pace,
+                    can_wait,
+                ));
             }
         }
         if is_heartbeat {
@@ -216,6 +228,7 @@ impl Raft {
                     hint: Position::ZERO,
                     catching_up: false,
                 },
+                can_wait: false,
             };
             self.send_durably(ctx, from.peer, Message::AppendReply(stale));
             return false;
@@ -228,7 +241,7 @@ impl Raft {
         self.leader_heard_at = Some(now);
         self.heard_in(ctx, append.round);
         self.await_leader(ctx, now);
-        let round = append.round;
+        let (round, can_wait) = (append.round, append.can_wait);
         // Where the logs differ at the last entry that the leader does not keep any more, it has nothing
         // that could be compared below.
         let is_gap = append.kept_from > append.previous.index
@@ -249,6 +262,7 @@ impl Raft {
             term: self.term,
             round,
             outcome,
+            can_wait: can_wait && matches!(outcome, AppendOutcome::Matched(_)),
         });
         if mutant!(self.config, AckBeforeFsync) {
             self.send(ctx, from.peer, reply);

@@ -100,17 +100,26 @@ impl Raft {
         }
     }
 
+    /// Returns whether this member leads, has received no request recently, and has no request that
+    /// waits for a follower.
+    pub(super) fn is_quiet(&self, now: Instant) -> bool {
+        let quiet_period = self.config.heartbeat_interval.saturating_mul(AWAKE_FOR);
+        self.leading().is_some_and(|leading| {
+            now.since(leading.busy_at) >= quiet_period
+                && self.commit == self.log.last().index
+                && leading.reads.is_empty()
+                && leading.leavers.is_empty()
+                && leading.transfer.is_none()
+        })
+    }
+
     /// Whether the leader has nothing to do, and will have nothing to do as long as nothing happens.
     fn is_idle(&self, ctx: &Context, now: Instant) -> bool {
         let Some(leading) = self.leading() else {
             return false;
         };
         let last = self.log.last().index;
-        let is_quiet =
-            now.since(leading.busy_at) >= self.config.heartbeat_interval.saturating_mul(AWAKE_FOR);
-        let is_settled = self.commit == last && ctx.disk.durable_last() == last;
-        let is_free = leading.reads.is_empty() && leading.leavers.is_empty();
-        if !(is_quiet && is_settled && is_free && self.takes_commands()) {
+        if !(self.is_quiet(now) && ctx.disk.durable_last() == last && self.takes_commands()) {
             return false;
         }
         // Nobody else would say that a node is gone, or tell one that is passed on to what it lacks.

@@ -30,6 +30,7 @@ fn append(victim: &mut Single, previous: Position, entries: Vec<Entry>, commit: 
         commit: Index(commit),
         kept_from: Index(1),
         round: 1,
+        can_wait: false,
     });
     hear(victim, append).iter().any(|output| match output {
         Output::Send(_, envelope) => matches!(envelope.message, Message::AppendReply(_)),

@@ -105,6 +105,7 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
             commit: last.next(),
             kept_from: Index(1),
             round: 1,
+            can_wait: false,
         }),
         Message::Forward {
             batches: Vec::new(),
@@ -286,6 +287,7 @@ fn a_reader_is_served_and_its_word_on_terms_does_not_count() {
         term: Term(1_000),
         round: 1,
         outcome: AppendOutcome::Matched(Index(1_000)),
+        can_wait: false,
     });
     answers(hear(&mut case, READER, reply));
     let status = case.machine.status();
@@ -316,6 +318,7 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
             term: status.term,
             round,
             outcome: AppendOutcome::Matched(status.last.index),
+            can_wait: false,
         });
         hear(&mut case, READER, reply);
         case.advance(Duration::from_millis(500));

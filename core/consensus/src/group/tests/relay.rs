@@ -105,6 +105,7 @@ fn passed_on(
         commit: Index::ZERO,
         kept_from: Index(1),
         round: 1,
+        can_wait: false,
     });
     hear_in(&mut member, id(LEADER), append, generation(LEADER));
     let leader = member.machine.status().leader;
