@@ -23,8 +23,12 @@ pub enum CreationRule {
     /// [durable](StorageClass::Durable) group the bootstrap peer must have a data directory.
     #[default]
     Decider,
-    /// Only by so many members or more, whether or not a bootstrap peer can be reached; nothing is acknowledged before
-    /// so many have accepted. With more than half of all members that there will ever be, two groups never both acknowledge.
+    /// At least this many members create the group, without a bootstrap peer. No write is
+    /// acknowledged before this many have accepted the creation.
+    ///
+    /// If storage is durable and the number exceeds half of all members that will ever exist, two
+    /// groups never both acknowledge writes. A node that leaves the group or loses its data
+    /// directory counts as another member when it joins again.
     Expect(u32),
     /// By whoever is there once it has been quiet for `bootstrap_delay`, alone if need be. Nodes that cannot see each
     /// other create two groups. When these meet, **what one of them has acknowledged is lost**.

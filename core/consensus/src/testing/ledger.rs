@@ -18,8 +18,9 @@ use super::{
 /// What is expected of a run beyond what always holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Expected {
-    /// Two generations never both acknowledge: each needs more than half of all members that there will ever be, and none
-    /// forgets what it has accepted.
+    /// At most one generation acknowledges writes, because storage is durable and a creation
+    /// requires a majority of the nodes. The ledger drops this expectation after a recovery, or if
+    /// a node that has left participates in another creation.
     pub is_one: bool,
     /// Members with the same state have the same snapshot.
     pub is_canonical: bool,
@@ -55,6 +56,8 @@ pub struct Ledger {
     left: BTreeSet<Member>,
     /// Members whose disks were rolled back.
     forgetful: BTreeSet<Member>,
+    /// Whether a node that had left is one of the initial voters of a generation.
+    has_returning_founder: bool,
 }
 
 impl Ledger {
@@ -117,9 +120,21 @@ impl Ledger {
         false
     }
 
-    /// Whether any generation goes on from another.
-    pub(super) fn was_recovered(&self) -> bool {
-        self.generations().any(|agreed| agreed.origin.is_some())
+    /// Records the initial voters of a generation.
+    pub(super) fn created(&mut self, voters: &[Member]) {
+        // Two majorities of the nodes intersect, and the common node accepts only one creation. A
+        // node that leaves deletes its store, and can then accept a second one as a new member.
+        let has_returned = |voter: &Member| {
+            let mut left = self.left.iter();
+            left.any(|former| former.peer == voter.peer && former != voter)
+        };
+        self.has_returning_founder |= voters.iter().any(has_returned);
+    }
+
+    /// Returns whether at most one generation may acknowledge writes.
+    pub(super) fn expects_one_generation(&self) -> bool {
+        let was_recovered = self.generations().any(|agreed| agreed.origin.is_some());
+        self.expected.is_one && !was_recovered && !self.has_returning_founder
     }
 
     // ---- Members ----
@@ -209,6 +224,12 @@ impl Ledger {
         );
         self.gone.is_present(status.me);
         if let Some(generation) = status.generation {
+            if seen.is_new
+                && let Some(entry) = machine.entry(Index(1))
+                && let Payload::Creation(genesis) = &entry.payload
+            {
+                self.created(&genesis.voters);
+            }
             is_in_order(&status);
             seen.goes_on(&status);
             leads_by_the_rules(machine, seen);
@@ -297,7 +318,7 @@ impl Ledger {
         self.heavier_ones_stay();
         let acknowledge = self.generations().filter(|it| it.acked > Index::ZERO);
         assert!(
-            !self.expected.is_one || self.was_recovered() || acknowledge.count() <= 1,
+            !self.expects_one_generation() || acknowledge.count() <= 1,
             "two generations that expect a majority both acknowledge"
         );
     }

@@ -317,3 +317,35 @@ fn an_acknowledgement_in_a_generation_that_is_over_is_found() {
     ledger.acknowledges(&version, || true);
     ledger.acknowledges(&version, || false);
 }
+
+/// Nodes 1 to 3 create a generation, and node 1 leaves. Then new incarnations of `second_voters`
+/// create another one. Both generations acknowledge a write.
+fn acknowledge_in_two_generations(second_voters: [u8; 2]) {
+    let mut ledger = Ledger::new(Expected {
+        is_one: true,
+        is_canonical: false,
+    });
+    ledger.created(&[1, 2, 3].map(member));
+    ledger.has_left(member(1));
+    // A voter that restarts shows the first entry of its log again.
+    ledger.created(&[1, 2, 3].map(member));
+    ledger.created(&second_voters.map(|number| Member {
+        incarnation: Incarnation::from_bytes([9; 16]),
+        ..member(number)
+    }));
+    for number in [1, 2] {
+        ledger.agreed(generation(number)).acked = Index(2);
+    }
+    ledger.close();
+}
+
+#[test]
+fn a_node_that_has_left_may_create_a_second_generation() {
+    acknowledge_in_two_generations([1, 2]);
+}
+
+#[test]
+#[should_panic(expected = "both acknowledge")]
+fn a_second_generation_of_nodes_that_have_not_left_is_detected() {
+    acknowledge_in_two_generations([2, 3]);
+}

@@ -13,7 +13,7 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_consensus::keys::WriteKey;
 use smalti_consensus::testing::{
-    Access, Boot, Cluster, Expected, Harness, Image, List, Members, peer,
+    Access, Boot, Cluster, Expected, Harness, Image, Ledger, List, Members, peer,
 };
 use smalti_consensus::{
     CallId, Config, CreationRule, Index, Input, LeadershipPreference, RULES_RELEASE, ReadId, Role,
@@ -109,6 +109,12 @@ impl Interpreter {
         });
         match name {
             "config" => self.configure(&words),
+            "nodes" => {
+                let count = words.first().and_then(|word| word.parse().ok());
+                let count = count.ok_or("nodes requires the number of nodes")?;
+                self.cluster.harness.ledger = Ledger::new(Expected::new(&self.config, count, true));
+                Ok(())
+            }
             "start" | "restart" => self.start(&words),
             "crash" => self.crash(&words),
             "backup" | "restore" => self.keep_image(name, &words),
@@ -152,6 +158,10 @@ impl Interpreter {
                 };
                 let gone = peer(number(gone)?);
                 self.input(number(leader)?, [Input::Remove(gone)])
+            }
+            "check_generations" => {
+                self.cluster.harness.ledger.close();
+                Ok(())
             }
             "answer" => self.each(&words, Self::answer),
             "decider" => self.command_decider(&words),

@@ -106,6 +106,7 @@ scripts! {
         expect_is_left_when_too_few_remain
         expect_remembers_that_enough_have_accepted
         expect_three
+        expect_two_creates_the_group_again_after_all_have_left
         leaving_a_creation_takes_a_fresh_incarnation
         messages_of_an_earlier_generation_mean_nothing
         nothing_begins_empty_beside_a_learner
