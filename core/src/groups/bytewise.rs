@@ -2,8 +2,8 @@
 //! and states as bytes.
 
 use std::any::Any;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,6 @@ use smalti_consensus::{
     ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, RestoreError, Version,
 };
 
-use super::agreement::Digested;
 use super::commands::{Reader, Unread, Writer};
 use super::error::Stopped;
 use super::machine::{Snapshot, StateMachine};
@@ -28,6 +27,23 @@ pub(super) enum Answer<T> {
     Undecodable,
     /// The log does not say what it is written in: nothing was applied.
     Unknown,
+}
+
+/// State digests that snapshots have computed and the group has not collected yet.
+#[derive(Default)]
+pub(super) struct Digested(Mutex<Vec<(Index, Digest)>>);
+
+impl Digested {
+    fn note(&self, digest: (Index, Digest)) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.last() != Some(&digest) {
+            all.push(digest);
+        }
+    }
+
+    pub(super) fn take(&self) -> Vec<(Index, Digest)> {
+        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
 }
 
 /// A state machine of any type. All of this runs code of the application's, which may panic.

@@ -12,11 +12,10 @@ use smalti_base::id::{Digest, UniqueId};
 use smalti_base::wire;
 use smalti_consensus as consensus;
 use smalti_consensus::{
-    ApplyContext, FrozenState, LeadershipPreference, OutputsBuilder, Position, RestoreError,
-    Version,
+    self, ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, Position,
+    RestoreError, Version,
 };
 
-use super::agreement::Digested;
 use super::bytewise::{Answer, Bytewise, Typed};
 use super::commands::Writer;
 use super::error::Stopped;
@@ -72,11 +71,6 @@ impl Erased {
     pub(super) fn can_put_back(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let judged = guard(&self.failed, || self.machine.can_put_back(chunks));
         judged.unwrap_or_else(|| Err(RestoreError("the state machine has failed".to_owned())))
-    }
-
-    /// Digests of states that were made since they were taken last.
-    pub(super) fn digested(&self) -> &Digested {
-        self.machine.digested()
     }
 
     /// The digest of the encoded state, and its length in bytes, unless the machine has failed.
@@ -244,6 +238,10 @@ impl consensus::StateMachine for Erased {
     fn is_canonical(&self) -> bool {
         self.machine.is_canonical()
     }
+
+    fn take_digests(&self) -> Vec<(Index, Digest)> {
+        self.machine.digested().take()
+    }
 }
 
 /// The state of a machine at one moment.
@@ -394,11 +392,11 @@ mod tests {
         machine.apply(context, &[7]);
         let former = machine.freeze();
         assert!(former.chunks(1).is_some());
-        assert_eq!(machine.digested().take().len(), 1);
+        assert_eq!(machine.take_digests().len(), 1);
         machine.restore(&initial).unwrap();
         // As where somebody asks what a generation held that was discarded for another.
         assert!(former.chunks(1).is_some());
-        assert_eq!(machine.digested().take(), []);
+        assert_eq!(machine.take_digests(), []);
     }
 
     /// Adds up what it is given at once, and gives each the sum; where that is 13, it gives

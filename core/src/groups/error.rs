@@ -110,9 +110,11 @@ impl From<StopReason> for Stopped {
     fn from(reason: StopReason) -> Self {
         match reason {
             StopReason::Left => Self::Left,
+            StopReason::ShutDown => Self::ShutDown,
             StopReason::Storage(error) => Self::Storage(error),
             StopReason::Snapshot(why) => Self::Snapshot(why),
             StopReason::Differs(difference) => Self::Differs(difference),
+            StopReason::Diverged(index) => Self::Diverged(index),
         }
     }
 }

@@ -70,14 +70,6 @@ pub enum GroupEvent {
 }
 
 impl GroupEvent {
-    /// Whether it says that this node belongs to another generation of the group.
-    pub(super) const fn is_of_generation(&self) -> bool {
-        matches!(
-            self,
-            Self::Joined(_) | Self::LeftGeneration(_) | Self::Discarded(_) | Self::Recovered(_)
-        )
-    }
-
     /// What the node is told of an event of the machine of `group`; nothing where the status shows it.
     pub(super) fn of(group: GroupId, event: consensus::Event) -> Option<Self> {
         let group = group.short();
@@ -127,6 +119,10 @@ impl GroupEvent {
                     tracing::error!(%group, peer = %other, "another node cannot be in one group with this one: {difference}");
                 }
                 Self::Differs(peer, difference)
+            }
+            consensus::Event::Diverged(peer, index) => {
+                tracing::error!(%group, peer = %peer.short(), %index, "state differs from that of another member");
+                Self::Diverged(peer, index)
             }
             consensus::Event::Committed(_) => return None,
         })

@@ -8,14 +8,13 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_consensus::bonds::Refusal;
-use smalti_consensus::{Commands, Envelope, Generation, Relay, StorageError, WriteId};
+use smalti_consensus::{Commands, Generation, StorageError, WriteId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Outcomes;
 use super::creation::Decision;
 use super::query::{Consistency, Query};
 use super::switchboard::Inbox;
-use crate::tickets::Gate;
 
 /// Bytes of messages that wait for a worker. Beyond it messages are dropped, which consensus bears.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -34,16 +33,6 @@ pub(super) struct Surroundings {
     pub(super) members: BTreeMap<PeerId, Option<Generation>>,
     /// A peer that the node was told to join through is not in the catalog yet.
     pub(super) awaits_bootstrap: bool,
-}
-
-/// Whether a message counts, where the group asks for tickets.
-///
-/// Safety: with a peer that has no ticket there is no bond. Another member that still lets it in must not bring it back in by passing its messages on.
-pub(super) fn is_let_in(gate: Option<&Gate>, envelope: &Envelope) -> bool {
-    match (gate, envelope.relay) {
-        (Some(gate), Some(Relay::From(sender))) => gate.admits(&sender),
-        _ => true,
-    }
 }
 
 /// What can happen to a group on this node.

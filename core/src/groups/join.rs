@@ -150,10 +150,16 @@ impl Joining {
             group,
             why: error.0,
         })?;
+        let machine = machine.with_readiness_check().with_durable_events();
         let machine = match &access {
             WriteAccess::Open => machine,
             WriteAccess::Reader(_) => machine.reading_only(),
             WriteAccess::Writer(key) => machine.writing_with(key.clone()),
+        };
+
+        let machine = match writer.command_type() {
+            Some(command_type) => machine.with_command_type(command_type),
+            None => machine,
         };
 
         let (notices, _) = broadcast::channel(BACKLOG);

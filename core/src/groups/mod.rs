@@ -25,7 +25,6 @@
 // a few lines of `builder`, `handle`, `query` and `erased`. All else, consensus included, is
 // compiled once, in this crate.
 
-mod agreement;
 mod backup;
 mod builder;
 mod bytewise;
@@ -39,7 +38,6 @@ mod generation_changes;
 mod handle;
 mod inbox;
 mod join;
-mod level;
 mod links;
 mod machine;
 mod membership;

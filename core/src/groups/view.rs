@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use smalti_base::id::PeerId;
 use smalti_consensus::bonds::{BondInfo, BondState};
-use smalti_consensus::{Generation, Index, Phase, Position, Role, Status, Term, Version};
+use smalti_consensus::{Generation, Index, Position, Role, Status, Term, Version};
 use tokio::sync::mpsc;
 
 use super::error::Stopped;
@@ -86,14 +86,8 @@ impl GroupStatus {
         }
     }
 
-    /// What the machine shows now; `is_level` where the node has all that was acknowledged before it
-    /// heard its leader.
-    pub(super) fn updated(
-        &self,
-        status: &Status<'_>,
-        is_level: bool,
-        waiting: Option<Waiting>,
-    ) -> Self {
+    /// Returns the status that follows this one.
+    pub(super) fn updated(&self, status: &Status<'_>, waiting: Option<Waiting>) -> Self {
         let leader = status.leader.map(|leader| leader.peer);
         let voters = || status.configuration.voters.iter().map(|voter| voter.peer);
         let voters = if voters().eq(self.voters.iter().copied()) {
@@ -101,8 +95,6 @@ impl GroupStatus {
         } else {
             voters().collect()
         };
-        let is_level = is_level && status.applied > Index::ZERO && !status.is_catching_up;
-        let is_open = status.phase == Phase::Open;
         Self {
             generation: status.generation,
             role: status.role,
@@ -114,7 +106,7 @@ impl GroupStatus {
             committed: status.commit,
             applied: status.applied,
             commands: status.commands,
-            is_online: leader.is_some() && is_level && is_open,
+            is_online: status.is_ready,
             generation_changes: self.generation_changes,
             release: status.release,
             stalled: (status.stalled)

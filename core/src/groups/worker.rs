@@ -1,8 +1,8 @@
 //! Runs a group's machine on a node.
 
-mod members;
+mod witness;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -13,21 +13,19 @@ use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
 use smalti_consensus::group::{Former, GroupMachine};
 use smalti_consensus::{
-    Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Role, Version, WriteId,
+    self, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Version, WriteId,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::agreement::Agreement;
 use super::calls::{Calls, Outcomes};
-use super::commands::{Members, Writer};
+use super::commands::Writer;
 use super::creation::Deciders;
 use super::erased::Erased;
 use super::error::{QueryError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::{GenerationChange, GenerationChanges};
-use super::inbox::{Event, MessageBytes, Surroundings, is_let_in};
-use super::level::Level;
+use super::inbox::{Event, MessageBytes, Surroundings};
 use super::query::{Consistency, Query};
 use super::switchboard::{Outgoing, Switchboard};
 use super::view::GroupStatus;
@@ -77,17 +75,6 @@ pub(super) struct Parts {
     pub(super) after_leaving: Incarnation,
 }
 
-/// How a worker goes about ending.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Closing {
-    /// It does not.
-    No,
-    /// The node goes away, or nobody has a handle any more.
-    Away { until: Instant },
-    /// The node leaves the group for good.
-    Left { until: Instant },
-}
-
 /// The remains of a group that has ended on this node.
 pub(super) struct Ended {
     /// The store that it has written to, where the node has left for good.
@@ -116,22 +103,13 @@ pub(super) struct Worker {
     surroundings: Surroundings,
     known: consensus::Surroundings,
     wait: Wait,
-    closing: Closing,
-    level: Level,
-    /// What the others can read of our commands.
-    members: Members,
-    /// Whether the others hold what we do.
-    agreement: Agreement,
     shown: GroupStatus,
     leader: Leader,
-    /// The last write that was handed to the store, and the last that is durable.
+    /// The last write that was submitted to the store.
     written: WriteId,
-    durable: WriteId,
-    /// What the machine has told, each with the write that it waits for. What says that this node
-    /// belongs to another generation of the group is told once a crash does not take it back, and
-    /// what came after that not before it. Few wait: one write is all that a generation waits for,
-    /// and what else is told meanwhile comes no faster than elections.
-    held: VecDeque<(WriteId, GroupEvent)>,
+    /// The events of this turn. They are published after the status, so that a receiver finds the
+    /// status up to date.
+    events: Vec<GroupEvent>,
     stopped: Option<Stopped>,
     has_ended: bool,
     /// A simulator is told what this member holds once this entry is applied.
@@ -152,15 +130,10 @@ impl Worker {
             surroundings: Surroundings::default(),
             known: consensus::Surroundings::default(),
             wait: Wait::default(),
-            closing: Closing::No,
-            level: Level::default(),
-            members: Members::new(parts.machine.status().me.peer),
-            agreement: Agreement::default(),
             shown: GroupStatus::new(),
             leader: Leader::default(),
             written: WriteId::default(),
-            durable: WriteId::default(),
-            held: VecDeque::new(),
+            events: Vec::new(),
             stopped: None,
             has_ended: false,
             witness_at: Index::ZERO,
@@ -173,16 +146,19 @@ impl Worker {
         let mut batch = Vec::new();
         let mut timer = Timer::new(self.parts.tasks.runtime().clone());
         let mut closing = pin!(self.parts.closing.clone().cancelled_owned());
+        let mut is_closing = false;
         loop {
             self.end_turn();
-            if let Some(why) = self.why_ended() {
+            if let Some(why) = self.stopped.clone() {
                 return self.end(why);
             }
             let deadline = self.deadline();
             let parts = &mut self.parts;
-            let is_open = self.closing == Closing::No;
             crate::select! {
-                () = only_if(is_open, closing.as_mut()) => self.go_away(),
+                () = only_if(!is_closing, closing.as_mut()) => {
+                    is_closing = true;
+                    self.shut_down();
+                },
                 _ = timer.until(deadline) => self.due(),
                 taken = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
                     // The handles' and the bonds' senders are gone only after `closing` was
@@ -209,41 +185,21 @@ impl Worker {
 
     fn deadline(&self) -> Option<(Instant, &'static str)> {
         let calls = self.calls.poll_timeout().map(|at| (at, "command timeout"));
-        let closing = match self.closing {
-            Closing::No => None,
-            Closing::Away { until } | Closing::Left { until } => Some((until, "departure")),
-        };
         let machine = self.parts.machine.poll_timeout();
         let waiting = self.wait.warns_at().map(|at| (at, "long wait for a group"));
-        [machine, calls, closing, waiting]
-            .into_iter()
-            .flatten()
-            .min()
+        [machine, calls, waiting].into_iter().flatten().min()
     }
 
     fn due(&mut self) {
         let now = self.now();
         self.wait.warn_if_due(now, self.parts.group);
         self.parts.machine.handle_timeout(now);
-        self.depart_if_due(now);
         for call in self.calls.due(now) {
             self.parts.machine.handle(now, Input::GiveUp(call));
             // It may have been sent: the group decides whether it was too late.
             if mutant!(self.config(), TimedOutUndecided) {
                 self.calls.ended(call, Outcome::GivenUp);
             }
-        }
-    }
-
-    /// Ends the membership where the others have not let it go in time. They hear that it never comes back.
-    fn depart_if_due(&mut self, now: Instant) {
-        let is_due = match self.closing {
-            Closing::No => false,
-            Closing::Away { until } => until <= now && self.parts.store.is_none(),
-            Closing::Left { until } => until <= now,
-        };
-        if is_due {
-            self.parts.machine.handle(now, Input::Depart);
         }
     }
 
@@ -263,9 +219,10 @@ impl Worker {
                 }
                 match wire::decode::<Envelope>(&payload) {
                     Ok(envelope) => {
-                        if is_let_in(self.parts.gate.as_ref(), &envelope) {
-                            self.hear(now, peer, envelope);
-                        }
+                        let Parts { machine, gate, .. } = &mut self.parts;
+                        machine.handle_authorized(now, peer, envelope, |sender| {
+                            gate.as_ref().is_none_or(|gate| gate.admits(sender))
+                        });
                         return;
                     }
                     Err(error) => {
@@ -294,8 +251,6 @@ impl Worker {
                     self.readers.insert(peer);
                 }
                 self.notice(GroupEvent::Bonded(peer));
-                self.members.reconnects(peer, &self.parts.writer);
-                self.describe_commands(peer);
                 self.look_around(now);
                 if may_write {
                     Input::Bonded(peer)
@@ -306,7 +261,6 @@ impl Worker {
             Event::Unbonded(peer) => {
                 self.bonded.remove(&peer);
                 self.readers.remove(&peer);
-                self.members.reconnects(peer, &self.parts.writer);
                 self.wait.disconnected(peer);
                 self.notice(GroupEvent::Unbonded(peer));
                 self.look_around(now);
@@ -318,10 +272,7 @@ impl Worker {
                 self.notice(GroupEvent::Refused(peer, why));
                 return;
             }
-            Event::Stored(Ok(write)) => {
-                self.durable = write;
-                Input::Persisted(write)
-            }
+            Event::Stored(Ok(write)) => Input::Persisted(write),
             Event::Stored(Err(error)) => Input::PersistFailed(error),
             Event::Surroundings(surroundings) => {
                 self.surroundings = surroundings;
@@ -337,24 +288,9 @@ impl Worker {
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
             Event::AskToStop => Input::AskToStop,
-            Event::Leave => {
-                let until = now + self.parts.departure_window;
-                if !matches!(self.closing, Closing::Left { .. }) {
-                    self.closing = Closing::Left { until };
-                }
-                Input::Leave
-            }
+            Event::Leave => Input::LeaveBy(now + self.parts.departure_window),
         };
         self.parts.machine.handle(now, input);
-    }
-
-    fn hear(&mut self, now: Instant, peer: PeerId, envelope: Envelope) {
-        if self.hear_of_member(peer, &envelope) {
-            return;
-        }
-        self.parts
-            .machine
-            .handle(now, Input::Message(peer, envelope));
     }
 
     fn execute(
@@ -377,17 +313,12 @@ impl Worker {
             }
             Consistency::Weak => self.weak_reads.push(query),
             Consistency::Strong => {
-                let id = self.ask_for_read(now);
+                let id = ReadId(self.reads_asked);
+                self.reads_asked += 1;
                 self.reads.insert(id, (now, query));
+                self.parts.machine.handle(now, Input::Read(id));
             }
         }
-    }
-
-    fn ask_for_read(&mut self, now: Instant) -> ReadId {
-        let id = ReadId(self.reads_asked);
-        self.reads_asked += 1;
-        self.parts.machine.handle(now, Input::Read(id));
-        id
     }
 
     fn version(&self) -> Option<Version> {
@@ -430,31 +361,17 @@ impl Worker {
         }
     }
 
-    /// The node goes away: what it keeps on disk brings it back, and without any it must not be
-    /// waited for.
-    fn go_away(&mut self) {
+    fn shut_down(&mut self) {
         let now = self.now();
-        let until = now + self.parts.departure_window;
-        self.closing = Closing::Away { until };
-        let input = match self.parts.store {
-            Some(_) => Input::TransferLeadership,
-            None => Input::Leave,
-        };
-        self.parts.machine.handle(now, input);
+        let deadline = now + self.parts.departure_window;
+        self.parts.machine.handle(now, Input::ShutDownBy(deadline));
     }
 
     // ---- What is wanted ----
 
     /// Carries out what the machine wants, and shows where it stands.
     fn end_turn(&mut self) {
-        let told_before = self.held.len();
         self.carry_out_all();
-        let next = ReadId(self.reads_asked);
-        if self.level.asks(&self.parts.machine.status(), next) {
-            let now = self.now();
-            self.ask_for_read(now);
-            self.carry_out_all();
-        }
         let state = self.parts.machine.state();
         state.publish(self.version());
         for query in std::mem::take(&mut self.weak_reads) {
@@ -468,15 +385,9 @@ impl Worker {
                 return;
             }
         }
-        // All that the machine has done in a turn is in the writes of that turn.
-        for (waits_for, event) in self.held.iter_mut().skip(told_before) {
-            if event.is_of_generation()
-                && !mutant!(self.parts.machine.config(), GenerationToldBeforeDurable)
-            {
-                *waits_for = self.written;
-            }
+        if let Some(decoders) = self.parts.machine.poll_decoders() {
+            self.parts.writer.set_readers(decoders);
         }
-        self.compare();
         if let Some(witness) = witness() {
             self.bear_witness(witness);
         }
@@ -488,13 +399,11 @@ impl Worker {
         }
         let now = self.now();
         let status = self.parts.machine.status();
-        // A leader that has just been elected, this node or another, may not know yet what was acknowledged before.
-        let is_level = self.level.is_reached(&status) || mutant!(self.config(), OnlineBeforeLevel);
         let creation = self.config().creation;
         let waiting = self
             .wait
             .update(now, self.parts.group, status.role, creation);
-        let status = self.shown.updated(&status, is_level, waiting);
+        let status = self.shown.updated(&status, waiting);
         if status != self.shown {
             // What a reader belongs to counts for nobody, so it does not say so: a writer that is
             // alone would create the group only once the entries of all readers are forgotten that
@@ -503,9 +412,6 @@ impl Worker {
                 self.parts.announced.send_if_modified(|announced| {
                     std::mem::replace(announced, status.generation) != status.generation
                 });
-            }
-            if !mutant!(self.config(), VersionsIgnored) {
-                self.members.vote(&status.voters, &self.parts.writer);
             }
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
@@ -521,7 +427,7 @@ impl Worker {
             self.shown.clone_from(&status);
             self.parts.status.set(status);
         }
-        self.tell_what_is_durable();
+        self.publish_events();
     }
 
     fn carry_out_all(&mut self) {
@@ -564,7 +470,6 @@ impl Worker {
                     self.parts.meter.commands.record(took, count);
                 }
             }
-            Output::ReadReady(id, _) if self.level.answered(id) => {}
             Output::ReadReady(id, version) => {
                 if let Some((asked, query)) = self.reads.remove(&id) {
                     let took = self.now().since(asked);
@@ -573,7 +478,6 @@ impl Worker {
                 }
             }
             Output::ReadFailed(id, error) => {
-                self.level.failed(id);
                 if let Some((_, query)) = self.reads.remove(&id) {
                     let why = || self.stopped.clone().unwrap_or(Stopped::ShutDown);
                     query(Err(QueryError::of(error, why)));
@@ -629,16 +533,11 @@ impl Worker {
         if let consensus::Event::Differs(peer, difference) = &event {
             self.wait.differs(*peer, *difference);
         }
-        if let Some(event) = GroupEvent::of(self.parts.group, event) {
-            self.held.push_back((WriteId::default(), event));
-        }
+        self.events.extend(GroupEvent::of(self.parts.group, event));
     }
 
-    fn tell_what_is_durable(&mut self) {
-        while let Some((waits_for, _)) = self.held.front()
-            && *waits_for <= self.durable
-            && let Some((_, event)) = self.held.pop_front()
-        {
+    fn publish_events(&mut self) {
+        for event in std::mem::take(&mut self.events) {
             self.tell(event);
         }
     }
@@ -669,27 +568,6 @@ impl Worker {
 
     // ---- The end ----
 
-    fn why_ended(&self) -> Option<Stopped> {
-        if let Some(why) = &self.stopped {
-            return Some(why.clone());
-        }
-        let (until, is_away) = match self.closing {
-            Closing::No => return None,
-            Closing::Away { until } => (until, true),
-            Closing::Left { until } => (until, false),
-        };
-        let status = self.parts.machine.status();
-        // Nobody is there to be told, or to take over.
-        let is_alone = self.bonded.is_empty();
-        let has_handed_over = self.parts.store.is_some() && status.role != Role::Leader;
-        let is_done = is_alone || (is_away && has_handed_over) || self.now() >= until;
-        is_done.then_some(if is_away {
-            Stopped::ShutDown
-        } else {
-            Stopped::Left
-        })
-    }
-
     fn end(&mut self, why: Stopped) -> Ended {
         self.has_ended = true;
         match &why {
@@ -701,11 +579,12 @@ impl Worker {
             }
         }
         if !matches!(why, Stopped::Storage(_)) {
-            // The store carries out what it was handed before it is closed.
-            for (_, event) in std::mem::take(&mut self.held) {
-                self.tell(event);
+            // The store completes the submitted writes before it closes.
+            for event in self.parts.machine.take_held_events(self.written) {
+                self.event(event);
             }
         }
+        self.publish_events();
         self.parts.switchboard.leave(self.parts.group);
         // First, so that whoever is turned away from here on finds out why.
         self.parts.status.set(self.shown.after_stop(why.clone()));
@@ -731,18 +610,15 @@ impl Worker {
             query(Err(QueryError::Stopped(why.clone())));
         }
         self.notice(GroupEvent::Stopped(why));
-        // The others may have gone on without it since, by the proof that it never comes back as
-        // what it was.
-        let has_left = matches!(self.closing, Closing::Left { .. });
-        let is_kept = !has_left || mutant!(self.config(), StoreKeptByWhoLeft);
-        let is_gone = has_left || self.parts.store.is_none();
+        let is_gone = self.parts.machine.ends_permanently();
+        let must_delete = self.parts.machine.must_delete_store();
         let farewell = is_gone.then(|| self.parts.machine.farewell()).flatten();
         self.parts.deciders.state(self.parts.group, farewell);
         self.parts.deciders.leave(self.parts.group);
         let former = || self.parts.machine.former(self.parts.after_leaving);
         Ended {
             former: is_gone.then(former).flatten(),
-            to_forget: self.parts.store.take().filter(|_| !is_kept),
+            to_forget: self.parts.store.take().filter(|_| must_delete),
         }
     }
 }
@@ -755,8 +631,8 @@ impl Drop for Worker {
         if self.has_ended {
             return;
         }
-        // Their writes may not have been handed to the store.
-        self.held.clear();
+        // The store's task may have been cancelled too, so submitted writes may never complete.
+        self.written = WriteId::default();
         self.end(if std::thread::panicking() {
             Stopped::Panicked("in the code that runs it".to_owned())
         } else {

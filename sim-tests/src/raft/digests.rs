@@ -37,6 +37,8 @@ pub(super) fn of_input(input: &Input) -> u64 {
         Input::Remove(peer) => digest(&(18u8, peer)),
         Input::Heard(peer) => digest(&(19u8, peer)),
         Input::Silent(peer) => digest(&(20u8, peer)),
+        Input::LeaveBy(deadline) => digest(&(21u8, deadline.as_nanos())),
+        Input::ShutDownBy(deadline) => digest(&(22u8, deadline.as_nanos())),
     }
 }
 

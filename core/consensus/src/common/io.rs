@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
 
 use super::creation::{Statement, Verdict};
 use super::entry::{Commands, SessionId};
@@ -53,6 +54,12 @@ pub enum Input {
     Remove(PeerId),
     /// The node leaves the group for good, once the others can go on without it.
     Leave,
+    /// Like [`Leave`](Self::Leave), but the member stops waiting for the others at this deadline,
+    /// or when it has no peers.
+    LeaveBy(Instant),
+    /// The member stops gracefully, at this deadline at the latest. A durable member transfers its
+    /// leadership and remains a voter. An in-memory member leaves the group.
+    ShutDownBy(Instant),
     /// The node waits until it [may be stopped](crate::Status::may_stop).
     AskToStop,
     /// The node ends now, and is never the same member again: the last input.
@@ -222,10 +229,14 @@ pub enum StopReason {
     Storage(StorageError),
     /// It left the group.
     Left,
+    /// The member has shut down without leaving the group.
+    ShutDown,
     /// A snapshot cannot be read by this state machine.
     Snapshot(String),
     /// An option of this node is not that of the group.
     Differs(Difference),
+    /// The local state differs from that of a majority of the voters at this log index.
+    Diverged(Index),
 }
 
 /// What others may want to know.
@@ -256,6 +267,9 @@ pub enum Event {
     Recovered(Box<Recovery>),
     /// A peer has other options than this node. Where they are not [`Difference::Creation`], neither counts the other.
     Differs(PeerId, Difference),
+    /// The state of this voter differs from the local state at this log index, and no majority
+    /// shows which one is correct. Reported once per peer and generation.
+    Diverged(PeerId, Index),
 }
 
 /// How a member's group has gone on after too many of its voters were gone.

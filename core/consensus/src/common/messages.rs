@@ -79,11 +79,9 @@ pub enum Message {
     /// Who the sender is. Sent when a bond is made, when something in it has changed, and again until
     /// the addressee is known to have heard it. Processed whatever its generation.
     Hello(Box<Hello>),
-    /// The schema of the commands that a member's state machine takes. For who runs the machine of the addressee: the machine itself has
-    /// nothing to do with it.
+    /// The schema of a member's commands. Processed in any generation and incarnation.
     Schema(Box<CommandSchema>),
-    /// What the sender's state machine holds after the last command up to an entry, as a digest. For who runs the machine of the
-    /// addressee, as well.
+    /// A digest of the sender's state at a log index. Processed in any incarnation.
     Holds {
         /// The entry.
         index: Index,

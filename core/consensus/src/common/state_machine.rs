@@ -1,7 +1,7 @@
 //! What the group replicates.
 
 use bytes::Bytes;
-use smalti_base::id::UniqueId;
+use smalti_base::id::{Digest, UniqueId};
 
 use super::outputs::OutputsBuilder;
 use super::types::{Index, Term};
@@ -75,6 +75,13 @@ pub trait StateMachine {
     /// from several sources. Default: no.
     fn is_canonical(&self) -> bool {
         false
+    }
+
+    /// Returns the state digests that were computed since the last call, each with the index of the
+    /// last command that the state includes. Members compare them to detect divergence. By default,
+    /// there are none.
+    fn take_digests(&self) -> Vec<(Index, Digest)> {
+        Vec::new()
     }
 }
 

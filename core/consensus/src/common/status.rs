@@ -45,6 +45,9 @@ pub struct Status<'a> {
     pub commands: u64,
     /// It lacks entries that others have, and asks them.
     pub is_catching_up: bool,
+    /// Whether the member has a leader and has applied all writes that were acknowledged before it
+    /// found that leader. Always `false` unless the readiness check is enabled.
+    pub is_ready: bool,
     /// The release of the rules by which it applies the next entry.
     pub release: u16,
     /// Whether its generation goes on, as far as that is applied.

@@ -3,31 +3,38 @@
 mod catching_up;
 mod going_over;
 mod keeping;
+mod lifecycle;
 mod messages;
 mod recover;
+mod replicas;
 mod snapshots;
 
 use std::cell::Cell;
 
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::schema::TypeInfo;
 use smalti_base::time::Instant;
 use smalti_base::{Machine, mutant};
 
 use self::going_over::Following;
 use super::certificates::Certifier;
+use super::divergence::StateDigests;
 use super::former::Former;
+use super::held_events::HeldEvents;
+use super::readiness::Readiness;
 use super::reads::{Asker, Asking};
+use super::schemas::Schemas;
+use super::shutdown::{Cause, Shutdown};
 use super::state::Group;
 use super::terms::Own;
 use crate::keys::WriteKey;
 use crate::raft::{CatchUp, Pulse, Reader, Saving, SnapshotShelf};
 use crate::replica::{Client, Replica};
 use crate::{
-    CallId, Commands, Config, Entry, Envelope, Event, Identity, Index, Input, Merge, Message,
-    Outcome, Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection,
-    RestoreError, Role, Run, StateMachine, Statement, Status, StopReason, StorageError, Version,
-    WriteId,
+    CallId, Commands, Config, Entry, Event, Identity, Index, Input, Merge, Message, Outcome,
+    Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection, RestoreError,
+    Role, Run, StateMachine, Statement, Status, StopReason, StorageError, Version, WriteId,
 };
 
 /// Entries that a leader has not committed yet, at most: what comes above is left to be sent again.
@@ -53,6 +60,12 @@ pub struct GroupMachine<S: StateMachine> {
     certifier: Certifier,
     shelf: SnapshotShelf,
     saving: Saving,
+    command_type: Option<TypeInfo>,
+    schemas: Schemas,
+    digests: StateDigests,
+    readiness: Option<Readiness>,
+    held_events: Option<HeldEvents>,
+    shutdown: Option<Shutdown>,
     /// What the log was cut for the last time by: the lowest index wanted, and the changes of the shelf.
     compacted: (Index, u64),
     now: Instant,
@@ -130,6 +143,12 @@ impl<S: StateMachine> GroupMachine<S> {
             following: None,
             certifier: Certifier::default(),
             saving: Saving::new(storage, saved),
+            command_type: None,
+            schemas: Schemas::new(identity.peer),
+            digests: StateDigests::default(),
+            readiness: None,
+            held_events: None,
+            shutdown: None,
             group,
             replica,
             shelf,
@@ -162,20 +181,6 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.raft.run()
     }
 
-    /// A message of this member that no machine takes in: it is for who runs the addressee's.
-    #[must_use]
-    pub const fn envelope(&self, message: Message) -> Envelope {
-        let raft = &self.group.raft;
-        Envelope {
-            from: raft.me().incarnation,
-            run: raft.run(),
-            to: None,
-            generation: raft.generation(),
-            relay: None,
-            message,
-        }
-    }
-
     /// Where the member stands.
     #[must_use]
     pub fn status(&self) -> Status<'_> {
@@ -191,6 +196,7 @@ impl<S: StateMachine> GroupMachine<S> {
             applied: self.replica.applied().index,
             commands: self.replica.commands(),
             is_catching_up: self.catch_up.is_some(),
+            is_ready: self.is_ready(),
             release: self.replica.rules().release,
             phase: *self.replica.standing().phase(),
             stalled: group.recovering.stalled(),
@@ -247,6 +253,11 @@ impl<S: StateMachine> GroupMachine<S> {
                     .ctx
                     .outputs
                     .push_back(Output::ReadReady(id, version));
+            }
+            Asker::Readiness => {
+                if let Some(readiness) = &mut self.readiness {
+                    readiness.confirm();
+                }
             }
             Asker::Other(member, round) => {
                 if let Some(weight) = self.replica.weight() {
@@ -321,6 +332,10 @@ impl<S: StateMachine> GroupMachine<S> {
         self.end_reads(now);
         self.go_on_compacting(now);
         self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
+        if !self.group.is_stopped() {
+            self.update_replica();
+        }
+        self.finish_shutdown(now);
         if self.group.is_stopped() {
             self.end_all();
         }
@@ -568,6 +583,13 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.note_leader(now);
     }
 
+    fn bonded(&mut self, now: Instant, peer: PeerId, may_write: bool) {
+        self.group.connected(now, peer, may_write);
+        self.schemas.connection_changed(peer);
+        self.announce_schemas(peer);
+        self.sources_changed(now);
+    }
+
     fn fallen_silent(&mut self, now: Instant, peer: PeerId) {
         let (raft, ctx) = (&mut self.group.raft, &mut self.group.ctx);
         raft.on_silent(ctx, now, peer);
@@ -620,20 +642,20 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             }
             return;
         }
+        if let Input::Message(peer, envelope) = &input
+            && self.handle_replica_message(*peer, envelope)
+        {
+            return;
+        }
         self.note_input(now, &input);
         match input {
-            Input::Bonded(peer) => {
-                self.group.connected(now, peer, true);
-                self.sources_changed(now);
-            }
-            Input::BondedReader(peer) => {
-                self.group.connected(now, peer, false);
-                self.sources_changed(now);
-            }
+            Input::Bonded(peer) => self.bonded(now, peer, true),
+            Input::BondedReader(peer) => self.bonded(now, peer, false),
             Input::Unbonded(peer) => {
                 let known = self.group.ctx.peers.get(&peer);
                 let was_heard = known.is_some_and(|known| known.pulse == Pulse::Heard);
                 self.group.disconnected(peer);
+                self.schemas.connection_changed(peer);
                 self.shelf.forget(&peer);
                 self.sources_changed(now);
                 if was_heard {
@@ -660,6 +682,8 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
                 raft.remove_silent(ctx, now, peer);
             }
             Input::Leave => self.group.leave(now),
+            Input::LeaveBy(deadline) => self.begin_shutdown(now, Cause::Leave, deadline),
+            Input::ShutDownBy(deadline) => self.begin_shutdown(now, Cause::ShutDown, deadline),
             Input::Depart => self.group.depart(),
             Input::AskToStop => self.group.ask_to_stop(now),
             Input::Recover => {
@@ -697,6 +721,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
         let own = [
             (self.client.poll_timeout(), "calls"),
             (self.asking.poll_timeout(), "reads"),
+            (self.shutdown.map(|it| it.deadline), "departure"),
             (self.shelf.poll_timeout(), "snapshot shelf"),
             (
                 self.catch_up.as_ref().and_then(CatchUp::poll_timeout),
@@ -712,13 +737,16 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
     }
 
     fn poll_output(&mut self) -> Option<Output> {
-        if let Some(output) = self.group.next_output() {
-            return Some(output);
-        }
-        if std::mem::take(&mut self.is_turn_open) {
+        loop {
+            if let Some(output) = self.next_output() {
+                return Some(output);
+            }
+            if !self.is_turn_open {
+                return None;
+            }
             self.turn();
+            self.is_turn_open = self.check_readiness();
         }
-        self.group.next_output()
     }
 
     fn check_invariants(&self) {

@@ -14,6 +14,9 @@
 //! | leaving for good | `leaving`, and what the node answers from then on: `former` |
 //! | whether a node may be stopped now | `stopping` |
 //! | options that members must share | `terms` |
+//! | the command types of the other members | `schemas` |
+//! | detecting diverged replicas | `divergence` |
+//! | readiness, shutdown, and delayed events | `readiness`, `shutdown`, `held_events` |
 //! | strong reads of this node | `reads` |
 //! | reaching a leader that is not connected | `relay` |
 //! | the way of a message, and what is done each turn | `machine` |
@@ -22,16 +25,21 @@
 
 mod certificates;
 mod creating;
+mod divergence;
 mod former;
 mod forming;
+mod held_events;
 mod leaving;
 mod machine;
 mod merging;
 mod peers;
+mod readiness;
 mod reads;
 mod recovery;
 mod regaining;
 mod relay;
+mod schemas;
+mod shutdown;
 mod state;
 mod stopping;
 mod survey;
@@ -39,6 +47,7 @@ mod terms;
 
 pub use self::former::{Former, Reply};
 pub use self::machine::GroupMachine;
+pub use self::schemas::{CommandType, Decoders};
 
 #[cfg(test)]
 mod tests;

@@ -14,6 +14,8 @@ const WAITING_MAX: usize = 65_536;
 pub(crate) enum Asker {
     /// A caller on this node.
     Caller(ReadId),
+    /// The readiness check of this member.
+    Readiness,
     /// A leader of another generation, which wants to know what this one weighs, by the number of its question.
     Other(Member, u64),
 }
@@ -60,13 +62,13 @@ impl Asking {
     }
 
     /// Takes a read that waits so long at most. One that a leader of another generation has asked for takes the place of its
-    /// last one.
+    /// last one. Returns the number of the read.
     pub(crate) fn ask(
         &mut self,
         now: Instant,
         asker: Asker,
         patience: Duration,
-    ) -> Result<(), Full> {
+    ) -> Result<u64, Full> {
         if let Asker::Other(member, _) = asker {
             let of_it = |open: &Open| matches!(open.asker, Asker::Other(of, _) if of == member);
             let before = self.open.iter().find(|(_, open)| of_it(open));
@@ -82,7 +84,17 @@ impl Asking {
         self.open.insert(number, Open { asker, index: None });
         self.unsent.push(number);
         self.deadlines.push_back((now + patience, number));
-        Ok(())
+        Ok(number)
+    }
+
+    /// Returns whether the read has neither completed nor failed.
+    pub(super) fn is_open(&self, number: u64) -> bool {
+        self.open.contains_key(&number)
+    }
+
+    /// Ends the read without a result.
+    pub(super) fn cancel(&mut self, number: u64) {
+        self.remove(number);
     }
 
     /// The reads that `leader` is to be asked for now, by their numbers.

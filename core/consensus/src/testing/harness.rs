@@ -133,7 +133,8 @@ impl Harness {
             Input::Read(read) => {
                 node.reads.insert(*read, ledger.floor());
             }
-            Input::Leave | Input::Depart => ledger.leaves(*peer),
+            Input::Leave | Input::LeaveBy(_) | Input::Depart => ledger.leaves(*peer),
+            Input::ShutDownBy(_) if !node.is_durable => ledger.leaves(*peer),
             Input::Remove(voter) => ledger.removes(*voter),
             _ => {}
         }
@@ -254,11 +255,12 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: Members, reason: &StopRea
                 ledger.has_left(me);
             }
         }
+        StopReason::ShutDown => {}
         StopReason::Storage(error) => assert!(
             node.disk.has_failed(),
             "a node stops although its disk has not failed: {error}"
         ),
-        StopReason::Snapshot(_) | StopReason::Differs(_) => assert!(
+        StopReason::Snapshot(_) | StopReason::Differs(_) | StopReason::Diverged(_) => assert!(
             members != Members::Compatible,
             "a node stops although all members are compatible: {reason:?}"
         ),

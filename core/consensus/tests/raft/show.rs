@@ -428,6 +428,9 @@ impl Names {
                     self.members(missing)
                 )
             }
+            Event::Diverged(peer, index) => {
+                format!("diverges from {} at {index}", name(node_of(peer)))
+            }
             Event::Differs(peer, difference) => {
                 format!("differs from {}: {difference}", name(node_of(peer)))
             }
@@ -452,7 +455,6 @@ impl Names {
                     position(*at)
                 )
             }
-            other => format!("{other:?}"),
         }
     }
 

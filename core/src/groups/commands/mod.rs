@@ -13,7 +13,6 @@
 //! While voters have several types, each command is written so that it means the same to all of them: see
 //! [`Writer`]. A member that meets a command which it cannot read all the same stops, and the others go on.
 
-mod members;
 mod reader;
 #[cfg(test)]
 mod table;
@@ -21,12 +20,10 @@ mod table;
 mod tests;
 mod writer;
 
-pub(super) use members::{Members, News};
 pub(super) use reader::{Reader, Unread};
 use smalti_base::schema::Schema;
 #[cfg(test)]
 pub(super) use tests::introduced;
-use writer::Theirs;
 pub(super) use writer::{Unsuitable, Writer};
 
 /// The most schemas that a group remembers: as many types have its commands had since the oldest entry that anybody needs.

@@ -2,17 +2,14 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smalti_base::id::{PeerId, UniqueId};
+use smalti_base::id::UniqueId;
 use smalti_base::schema::{Schema, TypeInfo, decode_as};
 use smalti_base::{unique_id, wire};
 use smalti_consensus::ApplyContext;
 
-use super::tests::{read_by, said, written};
-use super::{Members, Unsuitable, Writer};
+use super::tests::{read_by, set_voter, written};
+use super::{Unsuitable, Writer};
 use crate::groups::{Serialized, Snapshot as _, StateMachine};
-
-/// Another member than the one that writes.
-const VOTER: PeerId = PeerId::from_bytes([2; 32]);
 
 /// A type that travels, before or after a change.
 trait Item: Serialize + DeserializeOwned + Send + 'static {
@@ -51,9 +48,7 @@ fn reads<W: Item, R: Item>(value: &W) -> bool {
 /// Whether a node of version `W` executes a command while a voter of version `R` is there, and the voter reads it.
 fn executes<W: Item, R: Item>(value: &W) -> bool {
     let [own, theirs] = [Writer::of::<Machine<W>>(), Writer::of::<Machine<R>>()];
-    let mut members = Members::new(PeerId::from_bytes([1; 32]));
-    members.vote(&[VOTER].into(), &own);
-    members.heard(VOTER, &said(VOTER, 1, &theirs), &own);
+    set_voter(&own, &theirs);
     match written(&own, value) {
         Ok(written) => read_by::<Machine<R>>(&written),
         Err(Unsuitable::For(..)) => false,
@@ -64,9 +59,7 @@ fn executes<W: Item, R: Item>(value: &W) -> bool {
 /// Whether a node of version `W` writes a value to a collection while a voter of version `R` is there, which reads it.
 fn keeps<W: Item, R: Item>(value: &W) -> bool {
     let [own, theirs] = [TypeInfo::of::<W>(), TypeInfo::of::<R>()].map(Writer::of_values);
-    let mut members = Members::new(PeerId::from_bytes([1; 32]));
-    members.vote(&[VOTER].into(), &own);
-    members.heard(VOTER, &said(VOTER, 1, &theirs), &own);
+    set_voter(&own, &theirs);
     let value_bytes = wire::encode(value).unwrap();
     let judged = own.judge(
         Schema::of::<W>(),

@@ -2,15 +2,15 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use smalti_base::id::{Incarnation, PeerId, UniqueId};
+use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::schema::{Schema, TypeInfo};
 use smalti_base::{unique_id, wire};
+use smalti_consensus::group::CommandType;
 use smalti_consensus::{
-    ApplyContext, CommandSchema, CommandsBuilder, FrozenState as _, Index, Member, Run,
-    StateMachine as _, Term,
+    ApplyContext, CommandsBuilder, FrozenState as _, Index, StateMachine as _, Term,
 };
 
-use super::{Label, Members, News, Reader, Unsuitable, Writer};
+use super::{Label, Reader, Unsuitable, Writer};
 use crate::groups::bytewise::Answer;
 use crate::groups::erased::Erased;
 use crate::groups::{Serialized, StateMachine, Stopped};
@@ -20,7 +20,8 @@ pub(in crate::groups) fn introduced(writer: &Writer, command: &[u8]) -> Vec<u8> 
     let mut written = BytesMut::new();
     written.extend_from_slice(&Label::FOLLOWS.to_bytes());
     written.extend_from_slice(&writer.label().unwrap().to_bytes());
-    wire::encode_into(&writer.description().unwrap().0, &mut written).unwrap();
+    let schema = Bytes::from(writer.schema().unwrap().to_bytes().unwrap());
+    wire::encode_into(&schema, &mut written).unwrap();
     written.extend_from_slice(command);
     written.to_vec()
 }
@@ -164,23 +165,20 @@ pub(super) fn read_by<M: StateMachine>(command: &[u8]) -> bool {
     Reader::new(writer).read::<M::Command>(command).is_ok()
 }
 
-/// What a member says of its commands in one of its runs: those that `writer` writes.
-pub(super) fn said(peer: PeerId, boot: u64, writer: &Writer) -> CommandSchema {
-    let incarnation = Incarnation::from_bytes([0; 16]);
-    let (schema, filled) = writer.description().unwrap();
-    CommandSchema {
-        of: Member { peer, incarnation },
-        run: Run { boot, id: boot },
-        schema,
-        filled: filled.to_vec(),
-    }
+/// Makes `writer` write for one other voter, which has the command type of `voter`.
+pub(super) fn set_voter(writer: &Writer, voter: &Writer) {
+    let info = voter.command_type().unwrap();
+    let schema = Schema::from_bytes(&info.schema.to_bytes().unwrap()).unwrap();
+    let command_type = CommandType {
+        schema: Arc::new(schema),
+        filled: (info.filled)().to_vec(),
+    };
+    writer.set_readers(vec![(PEER, Some(Arc::new(command_type)))]);
 }
 
 /// Has `machine` know that a voter has the type of `other`.
 fn meet(machine: &Erased, other: &Erased) {
-    let mut members = Members::new(PeerId::from_bytes([1; 32]));
-    members.vote(&[PEER].into(), machine.writer());
-    members.heard(PEER, &said(PEER, 1, other.writer()), machine.writer());
+    set_voter(machine.writer(), other.writer());
 }
 
 const fn add(n: u64) -> new::Op {
@@ -268,30 +266,12 @@ fn a_command_that_a_voter_would_not_understand_is_not_written() {
     // The same where the voter has said nothing, and the log was written by such a one.
     let mut first = Erased::new(new::Machine::default());
     apply(&mut first, &write(&old, &old::Op::Clear).unwrap());
-    let mut members = Members::new(PeerId::from_bytes([1; 32]));
-    members.vote(&[PEER].into(), first.writer());
+    first.writer().set_readers(vec![(PEER, None)]);
     assert!(write(&first, &new::Op::AddMany(vec![1])).is_err());
     assert!(write(&first, &add(1)).is_ok());
     // It has been upgraded.
     meet(&new, &Erased::new(new::Machine::default()));
     assert!(write(&new, &new::Op::AddMany(vec![1])).is_ok());
-}
-
-#[test]
-fn who_will_vote_counts_while_it_is_connected() {
-    let [old, new] = [
-        Erased::new(old::Machine::default()),
-        Erased::new(new::Machine::default()),
-    ];
-    let writer = new.writer();
-    let mut members = Members::new(PeerId::from_bytes([1; 32]));
-    let is_written = || write(&new, &new::Op::AddMany(vec![1])).is_ok();
-    members.heard(PEER, &said(PEER, 1, old.writer()), writer);
-    assert!(!is_written());
-    members.reconnects(PEER, writer);
-    assert!(is_written());
-    members.vote(&[PEER].into(), writer);
-    assert!(!is_written(), "it is away, and votes");
 }
 
 #[test]
@@ -311,40 +291,6 @@ fn batches_have_the_label_once_the_schema_is_in_the_log() {
     // Nobody knows what that is.
     machine.expect(commands.label() ^ 1);
     assert_eq!(apply(&mut machine, in_log), Answer::Unknown);
-}
-
-#[test]
-fn news_of_another_version_is_passed_on_and_the_latest_run_counts() {
-    let [old, new] = [
-        Erased::new(old::Machine::default()),
-        Erased::new(new::Machine::default()),
-    ];
-    let (other, writer) = (PeerId::from_bytes([8; 32]), new.writer());
-    let mut members = Members::new(PeerId::from_bytes([1; 32]));
-    members.vote(&[PEER, other].into(), writer);
-    let mut hear = |from, (of, boot), machine: &Erased| {
-        let News {
-            is_first,
-            is_for_others,
-        } = members.heard(from, &said(of, boot, machine.writer()), writer);
-        (is_first, is_for_others, members.others().len())
-    };
-    // The same as this node's is no news, and what passes through others is told by those who have heard it first.
-    assert_eq!(hear(PEER, (PEER, 1), &new), (true, false, 1));
-    assert_eq!(hear(PEER, (other, 1), &old), (false, false, 2));
-    assert_eq!(hear(PEER, (other, 1), &old), (false, false, 2));
-    // It was upgraded, and what it was comes late.
-    assert_eq!(hear(other, (other, 2), &new), (true, true, 2));
-    assert_eq!(hear(PEER, (other, 1), &old), (false, false, 2));
-    // It has gone back, and is connected with somebody else first.
-    assert_eq!(hear(PEER, (other, 3), &old), (false, false, 2));
-    assert!(write_for(writer, &new::Op::AddMany(vec![1])).is_err());
-    // In memory it has no runs that could be counted: what it says itself stands.
-    members.heard(other, &said(other, 0, old.writer()), writer);
-    let mut before = said(other, 9, new.writer());
-    before.of.incarnation = Incarnation::from_bytes([1; 16]);
-    members.heard(PEER, &before, writer);
-    assert!(write_for(writer, &new::Op::AddMany(vec![1])).is_err());
 }
 
 /// Types with equal schemas, which take different values.
@@ -447,7 +393,6 @@ fn what_is_no_schema_is_refused_by_all_whose_ever_label_it_has() {
 #[test]
 fn values_are_for_voters_that_have_said_nothing_yet_too() {
     let writer = Writer::of_values(TypeInfo::of::<new::Op>());
-    let mut members = Members::new(PeerId::from_bytes([1; 32]));
     let schema = Schema::of::<new::Op>();
     let value = wire::encode(&new::Op::AddMany(vec![1])).unwrap();
     let judge = |present: &[&Schema]| {
@@ -457,10 +402,10 @@ fn values_are_for_voters_that_have_said_nothing_yet_too() {
     };
     let there = [Schema::of::<old::Op>()];
     assert!(judge(&there), "nobody else votes");
-    members.vote(&[PEER].into(), &writer);
+    writer.set_readers(vec![(PEER, None)]);
     assert!(judge(&[]) && !judge(&there));
     let other = Writer::of_values(TypeInfo::of::<new::Op>());
-    members.heard(PEER, &said(PEER, 1, &other), &writer);
+    set_voter(&writer, &other);
     assert!(judge(&there), "it was upgraded");
 }
 

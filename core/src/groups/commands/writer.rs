@@ -14,6 +14,7 @@ use smalti_base::schema::{
 use smalti_base::wire::EncodeError;
 use smalti_base::{schema, wire};
 use smalti_consensus::CommandsBuilder;
+use smalti_consensus::group::Decoders;
 
 use super::Label;
 use crate::groups::machine::StateMachine;
@@ -56,13 +57,6 @@ impl Own {
     }
 }
 
-/// The type that another voter has for commands.
-pub(super) struct Theirs {
-    pub(super) schema: Arc<Schema>,
-    /// The fields that it fills where they are missing.
-    pub(super) filled: Vec<Field>,
-}
-
 #[derive(Default)]
 struct State {
     /// The schemas in the log.
@@ -70,7 +64,7 @@ struct State {
     /// The schema of the latest command, where that is not the own one.
     latest: Option<Arc<Schema>>,
     /// The other members that have to read what is written, with their schemas as far as they are known.
-    readers: Vec<(PeerId, Option<Arc<Theirs>>)>,
+    readers: Decoders,
     /// Those with other types. One that has not said what it has is taken for one that writes what is in the log: an upgraded node
     /// that is the first of its kind must not begin by what nobody else knows.
     others: Vec<Other>,
@@ -142,17 +136,10 @@ impl Writer {
         self.commands().map(|own| own.label)
     }
 
-    /// The schema of this node's commands, or of the values in them, for the other members; `None` where they need none.
-    pub(in crate::groups) fn description(&self) -> Option<(Bytes, &'static [Field])> {
-        let own = self.own.as_ref()?;
-        let schema = own.info.schema.to_bytes().map(Bytes::from)?;
-        Some((schema, (own.info.filled)()))
-    }
-
-    /// Whether a schema is another one than that of this node's commands.
-    pub(super) fn differs(&self, schema: &Schema) -> bool {
-        let own = self.own.as_ref();
-        own.is_some_and(|own| own.info.schema.digest() != schema.digest())
+    /// Returns the type of this node's commands, or of the values in them. Returns `None` if the
+    /// other members can decode the commands without a schema.
+    pub(crate) fn command_type(&self) -> Option<TypeInfo> {
+        self.own.as_ref().map(|own| own.info)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -166,7 +153,7 @@ impl Writer {
     }
 
     /// Notes the other members that have to read what is written, with their schemas as far as they are known.
-    pub(super) fn set_readers(&self, readers: Vec<(PeerId, Option<Arc<Theirs>>)>) {
+    pub(crate) fn set_readers(&self, readers: Decoders) {
         self.change(|state| state.readers = readers);
     }
 

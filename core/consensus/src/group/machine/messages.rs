@@ -1,18 +1,37 @@
 //! The way of a message: to the rules about generations, or to those of the generation that it names.
 
 use smalti_base::id::PeerId;
-use smalti_base::mutant;
 use smalti_base::time::Instant;
+use smalti_base::{Machine, mutant};
 
 use super::{Asker, GroupMachine};
 use crate::common::access;
 use crate::raft::{Reader, fetch};
 use crate::{
-    Batch, Envelope, Index, Member, Merge, Message, Output, Owner, Payload, StateMachine, TERM_MAX,
-    Weight,
+    Batch, Envelope, Index, Input, Member, Merge, Message, Output, Owner, Payload, Relay,
+    StateMachine, TERM_MAX, Weight,
 };
 
 impl<S: StateMachine> GroupMachine<S> {
+    /// Handles a message from the bonded `peer` in a group that requires tickets. A relayed message
+    /// is dropped unless `is_authorized` accepts its original sender.
+    pub fn handle_authorized(
+        &mut self,
+        now: Instant,
+        peer: PeerId,
+        envelope: Envelope,
+        is_authorized: impl FnOnce(&PeerId) -> bool,
+    ) {
+        // A peer without a valid ticket has no bond. It must not regain access through a member
+        // that still accepts its ticket and relays its messages.
+        if let Some(Relay::From(sender)) = &envelope.relay
+            && !is_authorized(sender)
+        {
+            return;
+        }
+        self.handle(now, Input::Message(peer, envelope));
+    }
+
     pub(super) fn message(&mut self, now: Instant, by: PeerId, envelope: Envelope) {
         let group = &mut self.group;
         let Some((id, mut envelope)) = group.arrived(now, by, envelope) else {
@@ -159,8 +178,6 @@ impl<S: StateMachine> GroupMachine<S> {
                 let index = if is_at_once { Index::ZERO } else { index };
                 self.asking.answered(id, index);
             }
-            // For who runs the machine.
-            Message::Schema(_) | Message::Holds { .. } => {}
             Message::Leave => raft.on_leave(ctx, from),
             Message::Farewell => raft.on_farewell(ctx, now, from),
             Message::Released => group.on_released(from),
@@ -213,6 +230,8 @@ impl<S: StateMachine> GroupMachine<S> {
                 }
             }
             Message::Hello(_)
+            | Message::Schema(_)
+            | Message::Holds { .. }
             | Message::Invite { .. }
             | Message::Promise { .. }
             | Message::Creation(_)

@@ -1,5 +1,6 @@
 mod departures;
 mod hostile;
+mod lifecycle;
 mod readers;
 mod regressions;
 mod relay;

@@ -1,0 +1,141 @@
+//! The lifecycle of a member as its application sees it: readiness, events and shutdown.
+
+use smalti_base::mutant;
+use smalti_base::time::Instant;
+
+use super::GroupMachine;
+use crate::group::held_events::HeldEvents;
+use crate::group::readiness::{Leadership, Readiness};
+use crate::group::shutdown::{Cause, End, Shutdown};
+use crate::{Event, Index, Output, Role, StateMachine, StopReason, StorageClass, WriteId};
+
+impl<S: StateMachine> GroupMachine<S> {
+    // ---- Readiness ----
+
+    /// Enables [`Status::is_ready`](crate::Status::is_ready), which costs one
+    /// strong read for each new leader.
+    #[must_use]
+    pub fn with_readiness_check(mut self) -> Self {
+        self.readiness = Some(Readiness::default());
+        self
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        let (Some(readiness), Some(leadership)) = (&self.readiness, self.leadership()) else {
+            return false;
+        };
+        // A new leader may not know yet which writes its predecessors have acknowledged.
+        let is_confirmed =
+            readiness.is_confirmed(leadership) || mutant!(self.group.config, OnlineBeforeLevel);
+        is_confirmed && self.replica.applied().index > Index::ZERO
+    }
+
+    /// Starts the strong read of the readiness check if one is due, and returns whether it did.
+    pub(super) fn check_readiness(&mut self) -> bool {
+        let (now, leadership) = (self.now, self.leadership());
+        let timeout = self.group.config.query_timeout;
+        let readiness = self.readiness.as_mut();
+        let has_started =
+            readiness.is_some_and(|it| it.update(now, leadership, &mut self.asking, timeout));
+        if has_started {
+            self.group.raft.note_input(&self.group.ctx, now, true);
+            self.group.await_answer(now);
+        }
+        has_started
+    }
+
+    /// Returns the current leadership, unless this member cannot serve requests under any leader.
+    fn leadership(&self) -> Option<Leadership> {
+        let raft = &self.group.raft;
+        let is_open = !self.group.is_stopped() && self.replica.standing().is_open();
+        if !is_open || self.catch_up.is_some() {
+            return None;
+        }
+        Some(Leadership {
+            generation: raft.generation()?,
+            term: raft.term(),
+            leader: raft.leader()?.peer,
+        })
+    }
+
+    // ---- Events ----
+
+    /// Delays each event that reports a generation change until the change is durable. By default,
+    /// an event is reported in the turn that causes it, as invariant checkers require.
+    #[must_use]
+    pub fn with_durable_events(mut self) -> Self {
+        self.held_events = Some(HeldEvents::default());
+        self
+    }
+
+    /// Returns the events that are still delayed when the member ends. The caller guarantees that
+    /// the store completes all writes up to `submitted`.
+    pub fn take_held_events(&mut self, submitted: WriteId) -> Vec<Event> {
+        let next = || self.held_events.as_mut()?.pop(|write| write <= submitted);
+        std::iter::from_fn(next).collect()
+    }
+
+    /// Returns the next output that does not wait for a write.
+    pub(super) fn next_output(&mut self) -> Option<Output> {
+        let (group, Some(held)) = (&mut self.group, &mut self.held_events) else {
+            return self.group.next_output();
+        };
+        loop {
+            let is_early = mutant!(group.config, GenerationToldBeforeDurable);
+            if let Some(event) = held.pop(|write| is_early || group.ctx.disk.is_durable(write)) {
+                return Some(Output::Event(event));
+            }
+            match group.next_output()? {
+                Output::Event(event) => {
+                    if let Some(event) = held.hold(event, group.ctx.disk.latest()) {
+                        return Some(Output::Event(event));
+                    }
+                }
+                output => return Some(output),
+            }
+        }
+    }
+
+    // ---- Shutdown ----
+
+    /// Returns whether this member can never return once it has ended.
+    #[must_use]
+    pub fn ends_permanently(&self) -> bool {
+        self.group.leaving.is_some() || self.group.config.storage == StorageClass::Volatile
+    }
+
+    /// Returns whether the stored state must be deleted once this member has ended.
+    #[must_use]
+    pub fn must_delete_store(&self) -> bool {
+        // The other members may treat the departure as proof that this member never votes again.
+        self.group.leaving.is_some() && !mutant!(self.group.config, StoreKeptByWhoLeft)
+    }
+
+    pub(super) fn begin_shutdown(&mut self, now: Instant, cause: Cause, deadline: Instant) {
+        let shutdown = Shutdown { cause, deadline };
+        if !shutdown.overrides(self.shutdown) {
+            return;
+        }
+        self.shutdown = Some(shutdown);
+        if shutdown.is_permanent(self.group.config.storage) {
+            self.group.leave(now);
+        } else {
+            self.group.raft.transfer(&mut self.group.ctx, now);
+        }
+    }
+
+    /// Stops the member if its shutdown is complete or overdue.
+    pub(super) fn finish_shutdown(&mut self, now: Instant) {
+        let group = &mut self.group;
+        let Some(shutdown) = self.shutdown.filter(|_| !group.is_stopped()) else {
+            return;
+        };
+        let (is_leader, has_peers) = (group.role() == Role::Leader, !group.ctx.peers.is_empty());
+        match shutdown.end(now, group.config.storage, is_leader, has_peers) {
+            Some(End::Depart) => group.depart(),
+            Some(End::Stop(Cause::Leave)) => group.stop(StopReason::Left),
+            Some(End::Stop(Cause::ShutDown)) => group.stop(StopReason::ShutDown),
+            None => {}
+        }
+    }
+}

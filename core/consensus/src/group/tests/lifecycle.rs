@@ -1,0 +1,328 @@
+//! Readiness, shutdown, events and replica messages, as inputs and outputs of a single member.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::SeedableRng;
+use smalti_base::Machine;
+use smalti_base::id::{Digest, GroupId, PeerId};
+use smalti_base::schema::{Schema, TypeInfo};
+use smalti_base::testing::Driver;
+use smalti_base::time::{Duration, Instant};
+
+use super::{hello, incarnation};
+use crate::group::GroupMachine;
+use crate::testing::{Boot, FrozenList, List, without_decider};
+use crate::*;
+
+const ME: PeerId = PeerId::from_bytes([1; 32]);
+const A: PeerId = PeerId::from_bytes([2; 32]);
+const B: PeerId = PeerId::from_bytes([3; 32]);
+const GENERATION: Generation = Generation(Digest::from_bytes([9; 32]));
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A state machine whose digests the test provides.
+#[derive(Default)]
+struct State {
+    list: List,
+    digests: RefCell<Vec<(Index, Digest)>>,
+}
+
+impl StateMachine for State {
+    type Frozen = FrozenList;
+
+    fn apply(&mut self, context: ApplyContext, command: &[u8]) -> Bytes {
+        self.list.apply(context, command)
+    }
+    fn freeze(&self) -> FrozenList {
+        self.list.freeze()
+    }
+    fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        self.list.restore(chunks)
+    }
+    fn take_digests(&self) -> Vec<(Index, Digest)> {
+        self.digests.take()
+    }
+}
+
+fn member(peer: PeerId) -> Member {
+    let incarnation = incarnation(peer);
+    Member { peer, incarnation }
+}
+
+fn messages(outputs: Vec<Output>) -> Vec<(PeerId, Message)> {
+    let sent = outputs.into_iter().filter_map(|output| match output {
+        Output::Send(to, envelope) => Some((to, envelope.message)),
+        _ => None,
+    });
+    sent.collect()
+}
+
+fn events(outputs: Vec<Output>) -> Vec<Event> {
+    let events = outputs.into_iter().filter_map(|output| match output {
+        Output::Event(event) => Some(event),
+        _ => None,
+    });
+    events.collect()
+}
+
+fn stop_reason(outputs: &[Output]) -> Option<StopReason> {
+    outputs.iter().find_map(|output| match output {
+        Output::Stopped(reason) => Some(reason.clone()),
+        _ => None,
+    })
+}
+
+/// The member under test. The test impersonates its peers and its disk.
+type Subject = Driver<GroupMachine<State>>;
+
+fn start(storage: StorageClass) -> Subject {
+    let config = Config {
+        storage,
+        ..without_decider()
+    };
+    let rng = ChaCha8Rng::seed_from_u64(1);
+    let boot = Boot::new(GroupId::named("test"), ME, config, State::default(), rng);
+    let machine = boot.build(Instant::ZERO, None).unwrap();
+    let machine = machine.with_readiness_check().with_durable_events();
+    Driver::new(
+        machine.with_command_type(TypeInfo::of::<u32>()),
+        Instant::ZERO,
+    )
+}
+
+/// Returns an in-memory voter that follows `A`, and the outputs of `A`'s first append.
+fn follower() -> (Subject, Vec<Output>) {
+    let mut subject = start(StorageClass::Volatile);
+    meet(&mut subject, A, GENERATION);
+    meet(&mut subject, B, GENERATION);
+    let voters = [subject.machine.status().me, member(A), member(B)].into();
+    let entry = Entry {
+        term: Term(1),
+        index: Index(1),
+        payload: Payload::Configuration(Configuration {
+            voters,
+            ..Configuration::default()
+        }),
+    };
+    let outputs = receive(&mut subject, A, append(vec![entry], false));
+    (subject, outputs)
+}
+
+fn meet(subject: &mut Subject, peer: PeerId, generation: Generation) -> Vec<Output> {
+    let mut outputs = subject.input(Input::Bonded(peer));
+    let mut hello = hello();
+    hello.terms.storage = subject.machine.config().storage;
+    hello.terms.creation = subject.machine.config().creation;
+    let mut envelope = envelope(subject, peer, Message::Hello(Box::new(hello)));
+    envelope.generation = Some(generation);
+    outputs.extend(subject.input(Input::Message(peer, envelope)));
+    outputs
+}
+
+fn envelope(subject: &Subject, from: PeerId, message: Message) -> Envelope {
+    let status = subject.machine.status();
+    Envelope {
+        from: incarnation(from),
+        run: Run::default(),
+        to: Some(status.me.incarnation),
+        generation: status.generation,
+        relay: None,
+        message,
+    }
+}
+
+fn receive(subject: &mut Subject, from: PeerId, message: Message) -> Vec<Output> {
+    subject.input(Input::Message(from, envelope(subject, from, message)))
+}
+
+fn next_timeout(subject: &mut Subject) -> Vec<Output> {
+    let (at, _) = subject.machine.poll_timeout().unwrap();
+    let outputs = subject.advance(at.since(subject.now));
+    outputs.into_iter().map(|(_, output)| output).collect()
+}
+
+/// Acknowledges the appends in `outputs`, and returns whether each of them can wait.
+fn acknowledge(subject: &mut Subject, outputs: Vec<Output>) -> Vec<bool> {
+    let mut can_wait = Vec::new();
+    for (to, message) in messages(outputs) {
+        if let Message::Append(append) = message {
+            can_wait.push(append.can_wait);
+            let reply = AppendReply {
+                term: append.term,
+                round: append.round,
+                outcome: AppendOutcome::Matched(subject.machine.status().last.index),
+                can_wait: append.can_wait,
+            };
+            let outputs = receive(subject, to, Message::AppendReply(reply));
+            can_wait.extend(acknowledge(subject, outputs));
+        }
+    }
+    can_wait
+}
+
+fn append(entries: Vec<Entry>, can_wait: bool) -> Message {
+    Message::Append(Append {
+        term: Term(1),
+        previous: Position::ZERO,
+        entries,
+        commit: Index(1),
+        kept_from: Index(1),
+        round: 1,
+        can_wait,
+    })
+}
+
+#[test]
+fn a_follower_is_ready_once_its_own_strong_read_completes() {
+    let (mut subject, outputs) = follower();
+    let id = messages(outputs).into_iter().find_map(|sent| match sent {
+        (A, Message::ReadIndex { id }) => Some(id),
+        _ => None,
+    });
+    assert!(!subject.machine.status().is_ready);
+    let (id, index) = (id.unwrap(), Index(1));
+    let outputs = receive(&mut subject, A, Message::ReadIndexReply { id, index });
+    assert!(outputs.is_empty(), "the read is internal: {outputs:?}");
+    assert!(subject.machine.status().is_ready);
+    receive(&mut subject, A, Message::Farewell);
+    assert!(!subject.machine.status().is_ready);
+}
+
+#[test]
+fn joining_a_generation_is_reported_once_it_is_durable() {
+    let joined = [Event::Joined(GENERATION)];
+    let join = || {
+        let mut subject = start(StorageClass::Durable);
+        let outputs = meet(&mut subject, A, GENERATION);
+        let write = outputs.iter().rev().find_map(|output| match output {
+            Output::Persist(write, _) => Some(*write),
+            _ => None,
+        });
+        assert_eq!(events(outputs), []);
+        (subject, write.unwrap())
+    };
+    let (mut subject, write) = join();
+    assert_eq!(events(subject.input(Input::Persisted(write))), joined);
+
+    let (mut subject, write) = join();
+    assert_eq!(subject.machine.take_held_events(WriteId(write.0 - 1)), []);
+    assert_eq!(subject.machine.take_held_events(write), joined);
+}
+
+#[test]
+fn an_in_memory_voter_that_is_not_released_departs_at_the_deadline() {
+    let (mut subject, _) = follower();
+    let deadline = subject.now + SECOND;
+    let mut outputs = subject.input(Input::ShutDownBy(deadline));
+    while stop_reason(&outputs).is_none() {
+        outputs.extend(next_timeout(&mut subject));
+    }
+    assert_eq!(subject.now, deadline);
+    assert_eq!(stop_reason(&outputs), Some(StopReason::Left));
+    let sent = messages(outputs);
+    assert!(sent.contains(&(A, Message::Leave)) && sent.contains(&(B, Message::Farewell)));
+    assert!(subject.machine.ends_permanently());
+}
+
+#[test]
+fn a_durable_member_keeps_its_store_unless_it_leaves() {
+    let deadline = Instant::ZERO + SECOND;
+    for (input, reason, is_permanent) in [
+        (Input::ShutDownBy(deadline), StopReason::ShutDown, false),
+        (Input::LeaveBy(deadline), StopReason::Left, true),
+    ] {
+        let mut subject = start(StorageClass::Durable);
+        meet(&mut subject, A, GENERATION);
+        assert_eq!(stop_reason(&subject.input(input)), Some(reason));
+        assert_eq!(subject.machine.ends_permanently(), is_permanent);
+        assert_eq!(subject.machine.must_delete_store(), is_permanent);
+    }
+}
+
+#[test]
+fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
+    let (mut subject, _) = follower();
+    let (index, [own, other]) = (Index(1), [1, 2].map(|n| Digest::from_bytes([n; 32])));
+    let holds = |digest| Message::Holds { index, digest };
+    subject.machine.state().digests.replace(vec![(index, own)]);
+    let sent = messages(subject.input(Input::Heard(A)));
+    assert_eq!(sent, [(A, holds(own)), (B, holds(own))]);
+
+    let outputs = receive(&mut subject, A, holds(other));
+    assert_eq!(events(outputs), [Event::Diverged(A, index)]);
+    let mut elsewhere = envelope(&subject, B, holds(other));
+    elsewhere.generation = None;
+    assert!(subject.input(Input::Message(B, elsewhere)).is_empty());
+    let outputs = receive(&mut subject, B, holds(other));
+    assert_eq!(stop_reason(&outputs), Some(StopReason::Diverged(index)));
+}
+
+#[test]
+fn schemas_are_exchanged_on_connection_and_those_from_readers_are_ignored() {
+    let announced = |outputs| -> Vec<(PeerId, PeerId)> {
+        let schemas = messages(outputs).into_iter().filter_map(|sent| match sent {
+            (to, Message::Schema(schema)) => Some((to, schema.of.peer)),
+            _ => None,
+        });
+        schemas.collect()
+    };
+    let schema_of_a = Message::Schema(Box::new(CommandSchema {
+        of: member(A),
+        run: Run::default(),
+        schema: Schema::of::<String>().to_bytes().unwrap().into(),
+        filled: Vec::new(),
+    }));
+    let mut subject = start(StorageClass::Volatile);
+    assert_eq!(announced(subject.input(Input::Bonded(A))), [(A, ME)]);
+    assert_eq!(announced(subject.input(Input::BondedReader(B))), [(B, ME)]);
+
+    assert_eq!(announced(receive(&mut subject, B, schema_of_a.clone())), []);
+    assert!(subject.machine.poll_decoders().is_none());
+    let outputs = receive(&mut subject, A, schema_of_a);
+    assert_eq!(announced(outputs), [(A, ME), (B, A)]);
+    let decoders = subject.machine.poll_decoders().unwrap();
+    assert!(matches!(decoders[..], [(A, Some(_))]));
+}
+
+#[test]
+fn a_relayed_message_of_an_unauthorized_sender_is_dropped() {
+    for is_authorized in [false, true] {
+        let mut subject = start(StorageClass::Volatile);
+        meet(&mut subject, A, GENERATION);
+        let mut envelope = envelope(&subject, B, Message::Hello(Box::new(hello())));
+        envelope.relay = Some(Relay::From(B));
+        let (machine, now) = (&mut subject.machine, subject.now);
+        machine.handle_authorized(now, A, envelope, |sender| *sender != B || is_authorized);
+        assert_eq!(!subject.drain().is_empty(), is_authorized);
+    }
+}
+
+#[test]
+fn a_reply_can_wait_only_if_its_append_can() {
+    let (mut subject, _) = follower();
+    for can_wait in [true, false] {
+        let outputs = receive(&mut subject, A, append(Vec::new(), can_wait));
+        assert!(matches!(&outputs[..], [Output::Send(A, reply)] if reply.can_wait() == can_wait));
+    }
+}
+
+#[test]
+fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
+    let mut subject = start(StorageClass::Volatile);
+    while subject.machine.status().role != Role::Leader {
+        next_timeout(&mut subject);
+    }
+    let generation = subject.machine.status().generation.unwrap();
+    let outputs = meet(&mut subject, A, generation);
+    assert!(!acknowledge(&mut subject, outputs).contains(&true));
+    let (idle_at, mut can_wait) = (subject.now + 5 * SECOND, Vec::new());
+    while subject.now < idle_at {
+        let outputs = next_timeout(&mut subject);
+        can_wait.extend(acknowledge(&mut subject, outputs));
+    }
+    assert_eq!((can_wait[0], can_wait.last()), (false, Some(&true)));
+    let outputs = subject.input(Input::Read(ReadId(0)));
+    assert_eq!(acknowledge(&mut subject, outputs), [false]);
+}
