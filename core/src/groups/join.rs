@@ -7,12 +7,11 @@ use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::time::Duration;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, Identity, Recovered, StorageClass};
+use smalti_consensus::{Config, Generation, Identity, Recovered, RestoreError, StorageClass};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 
 use super::erased::Erased;
 use super::error::JoinError;
-use super::generation_changes::GenerationChanges;
 use super::inbox::{Event, Mailbox, MessageBytes};
 use super::membership::{BUDGET, Membership};
 use super::registry::{Groups, Joined};
@@ -66,29 +65,81 @@ impl Joining {
         Box::pin(self.run(machine))
     }
 
-    async fn run(mut self, machine: Erased) -> Result<Membership, JoinError> {
+    async fn run(mut self, state: Erased) -> Result<Membership, JoinError> {
+        let access = self.validate()?;
+        let group = self.key.group_id(access.verifier().as_ref());
+        let (events, queue) = mpsc::unbounded_channel();
+        let registration = self.register(group, &access, events)?;
+        let gate = self.join_creation(&registration);
+
+        let queued = Arc::new(MessageBytes::default());
+        let mailbox = Arc::new(Mailbox::new(registration.events.clone(), queued.clone()));
+        let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
+        let machine = self.build_machine(group, &access, state, recovered).await?;
+
+        let generation = machine.status().generation.filter(|_| access.may_write());
+        let announced = self.announce(&registration, generation).await?;
+        let node = &self.groups.0;
+        let (key, switchboard) = (self.key.clone(), node.switchboard.clone());
+        switchboard.join(group, key, access.clone(), gate.clone(), mailbox);
+
+        let parts = Parts {
+            group,
+            tasks: node.tasks.clone(),
+            writer: machine.state().writer().clone(),
+            machine,
+            events: queue,
+            queued,
+            switchboard,
+            gate,
+            deciders: node.deciders.clone(),
+            store,
+            status: registration.status.clone(),
+            meter: registration.meter.clone(),
+            notices: broadcast::channel(BACKLOG).0,
+            generation_changes: Arc::default(),
+            budget: Arc::new(Semaphore::new(BUDGET)),
+            may_write: access.may_write(),
+            announced,
+            closing: self.groups.shutdown().child_token(),
+            departure_window: node.departure_window,
+            command_timeout: self.command_timeout,
+            after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
+        };
+        let membership = self.membership(&registration, &parts);
+        self.spawn_worker(parts, access, registration.entered);
+        Ok(membership)
+    }
+
+    /// Completes and validates the options, and returns this node's access to the group.
+    fn validate(&mut self) -> Result<WriteAccess, JoinError> {
         self.config.storage = match self.storage {
             Storage::InMemory => StorageClass::Volatile,
             Storage::Durable => StorageClass::Durable,
         };
         self.config.validate()?;
         let access = WriteAccess::new(self.write_key.take(), self.write_verifier)?;
-        let may_write = access.may_write();
         if self.groups.shutdown().is_cancelled() {
             return Err(JoinError::ShuttingDown);
         }
-        let group = self.key.group_id(access.verifier().as_ref());
+        Ok(access)
+    }
 
-        let (events, queue) = mpsc::unbounded_channel();
-        let queued = Arc::new(MessageBytes::default());
-        let (ended_sender, ended) = watch::channel(false);
+    /// Adds the group to the node's registry, unless the node is already a member.
+    fn register(
+        &self,
+        group: GroupId,
+        access: &WriteAccess,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Result<Registration, JoinError> {
+        let name = self.name.clone().unwrap_or_else(|| group.short().into());
         let status = Arc::new(Watched::new(GroupStatus::new()));
         let meter = Arc::new(GroupMeter::default());
-        let name = self.name.take().unwrap_or_else(|| group.short().into());
+        let (ended_sender, ended) = watch::channel(false);
         let joined = Joined {
             name: name.clone(),
             is_open: access.verifier().is_none(),
-            may_write,
+            may_write: access.may_write(),
             events: events.clone(),
             known: None,
             status: status.clone(),
@@ -105,108 +156,118 @@ impl Joining {
             group,
             ended: ended_sender,
         });
-        let mailbox = Arc::new(Mailbox::new(events.clone(), queued.clone()));
-        let gate = self
-            .groups
-            .0
-            .gates
-            .open(name.clone(), self.validators.clone());
-        let decided = events.clone();
-        self.groups.0.deciders.join(
+        Ok(Registration {
             group,
-            Box::new(move |decision| {
-                // Fails only where the worker has ended.
-                let _ = decided.send(Event::Decided(decision));
-            }),
-            gate.is_some(),
-        );
+            name,
+            events,
+            status,
+            meter,
+            ended,
+            entered,
+        })
+    }
+
+    /// Subscribes to the bootstrap coordinator's decisions. Returns the ticket gate if the group
+    /// requires tickets.
+    fn join_creation(&self, registration: &Registration) -> Option<Gate> {
+        let (node, group) = (&self.groups.0, registration.group);
+        let name = registration.name.clone();
+        let gate = node.gates.open(name, self.validators.clone());
+        let events = registration.events.clone();
+        let on_decision = Box::new(move |decision| {
+            // Sending fails only if the worker has ended.
+            let _ = events.send(Event::Decided(decision));
+        });
+        node.deciders.join(group, on_decision, gate.is_some());
         if let Some(gate) = &gate {
             self.await_own_ticket(group, gate);
         }
-        let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
-        let generation = recovered
-            .as_ref()
-            .and_then(|recovered| recovered.hard_state.generation);
+        gate
+    }
+
+    /// Creates the protocol state machine from the application's `state` and the stored data.
+    async fn build_machine(
+        &self,
+        group: GroupId,
+        access: &WriteAccess,
+        mut state: Erased,
+        recovered: Option<Recovered>,
+    ) -> Result<GroupMachine<Erased>, JoinError> {
+        let node = &self.groups.0;
         let identity = Identity {
             group,
-            peer: self.groups.0.local,
-            preference: machine.leadership_preference(),
+            peer: node.local,
+            preference: state.leadership_preference(),
         };
-        let machine = match generation {
-            Some(of) => machine.skipping(self.groups.0.skipped.of(group, of).await),
-            None => machine,
-        };
-        let writer = machine.writer().clone();
-        let tasks = self.groups.0.tasks.clone();
-        let machine = GroupMachine::new(
-            tasks.runtime().now(),
-            identity,
-            self.config.clone(),
-            recovered,
-            machine,
-            self.groups.rng(),
-        )
-        .map_err(|error| JoinError::Restore {
-            group,
-            why: error.0,
-        })?;
-        let machine = machine.with_readiness_check().with_durable_events();
-        let machine = match &access {
+        if let Some(generation) = recovered.as_ref().and_then(|it| it.hard_state.generation) {
+            state = state.skipping(node.skipped.of(group, generation).await);
+        }
+        let command_type = state.writer().command_type();
+        let (now, config) = (node.tasks.runtime().now(), self.config.clone());
+        let machine = GroupMachine::new(now, identity, config, recovered, state, self.groups.rng());
+        let mut machine = machine
+            .map_err(|RestoreError(why)| JoinError::Restore { group, why })?
+            .with_readiness_check()
+            .with_durable_events();
+        if let Some(command_type) = command_type {
+            machine = machine.with_command_type(command_type);
+        }
+        Ok(match access {
             WriteAccess::Open => machine,
             WriteAccess::Reader(_) => machine.reading_only(),
             WriteAccess::Writer(key) => machine.writing_with(key.clone()),
-        };
+        })
+    }
 
-        let machine = match writer.command_type() {
-            Some(command_type) => machine.with_command_type(command_type),
-            None => machine,
-        };
-
-        let (notices, _) = broadcast::channel(BACKLOG);
-        let listening = notices.downgrade();
-        let generation_changes = Arc::new(GenerationChanges::default());
-        let budget = Arc::new(Semaphore::new(BUDGET));
-        let generation = generation.filter(|_| may_write);
+    /// Advertises the membership in the catalog, and waits until the first entry is published.
+    /// Returns the sender that updates the advertised generation.
+    async fn announce(
+        &self,
+        registration: &Registration,
+        generation: Option<Generation>,
+    ) -> Result<watch::Sender<Option<Generation>>, JoinError> {
         let (announced, to_announce) = watch::channel(generation);
         let (first, was_announced) = oneshot::channel();
-        let announcing = self.groups.clone().announce(group, to_announce, first);
-        // The node may join the group again once it has said that it is in it no longer: what it
-        // says next would be taken back else.
-        let until_announced = entered.clone();
-        tasks.spawn("announce group", async move {
+        let groups = self.groups.clone();
+        let announcing = groups.announce(registration.group, to_announce, first);
+        // The node must not join the group again before this task has withdrawn the entry.
+        // Otherwise the withdrawal would remove the entry of the new membership.
+        let entered = registration.entered.clone();
+        self.groups.0.tasks.spawn("announce group", async move {
             announcing.await;
-            drop(until_announced);
+            drop(entered);
         });
         was_announced.await.map_err(|_| JoinError::ShuttingDown)??;
-        let closing = self.groups.shutdown().child_token();
-        let switchboard = self.groups.0.switchboard.clone();
-        let keys = (self.key.clone(), access.clone());
-        switchboard.join(group, self.key, access, gate.clone(), mailbox);
-        let worker = Worker::new(Parts {
-            group,
-            tasks: tasks.clone(),
-            machine,
-            writer: writer.clone(),
-            events: queue,
-            queued,
-            switchboard: switchboard.clone(),
-            gate,
-            deciders: self.groups.0.deciders.clone(),
-            store,
-            status: status.clone(),
-            meter,
-            notices,
-            generation_changes: generation_changes.clone(),
-            budget: budget.clone(),
-            may_write,
-            announced,
-            closing: closing.clone(),
-            departure_window: self.groups.0.departure_window,
+        Ok(announced)
+    }
+
+    /// Returns the state that the group's handles share with the worker.
+    fn membership(&self, registration: &Registration, parts: &Parts) -> Membership {
+        Membership {
+            group: registration.group,
+            name: registration.name.clone(),
+            config: self.config.clone(),
+            writer: parts.writer.clone(),
+            events: registration.events.clone(),
+            status: registration.status.clone(),
+            budget: parts.budget.clone(),
+            notices: parts.notices.downgrade(),
+            generation_changes: parts.generation_changes.clone(),
+            switchboard: parts.switchboard.clone(),
+            closing: parts.closing.clone(),
+            ended: registration.ended.clone(),
+            tasks: parts.tasks.clone(),
             command_timeout: self.command_timeout,
-            after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
-        });
-        let to_answer = switchboard.clone();
-        tasks.spawn("group", async move {
+            // The commands of a reader are rejected regardless of the voters' schemas.
+            knows_voters: AtomicBool::new(!parts.may_write),
+        }
+    }
+
+    /// Spawns the task that runs the group and cleans up after it.
+    fn spawn_worker(self, parts: Parts, access: WriteAccess, entered: Arc<Entered>) {
+        let (group, switchboard) = (parts.group, parts.switchboard.clone());
+        let (key, worker) = (self.key, Worker::new(parts));
+        self.groups.0.tasks.spawn("group", async move {
             let Ended {
                 to_forget,
                 mut former,
@@ -214,34 +275,15 @@ impl Joining {
             if let Some(store) = to_forget
                 && let Err(error) = store.forget().await
             {
-                tracing::error!(group = %group.short(), %error, "what a group has stored cannot be removed");
-                // The node may come back as what it was.
+                tracing::error!(group = %group.short(), %error, "failed to delete the stored state of a group");
+                // The node could restart as the same member, so it must not claim to have departed.
                 former = None;
             }
             if let Some(former) = former {
-                let (key, access) = keys;
-                to_answer.answer_for(former, group, key, access);
+                switchboard.answer_for(former, group, key, access);
             }
             drop(entered);
         });
-        Ok(Membership {
-            group,
-            name,
-            config: self.config,
-            writer,
-            events,
-            status,
-            budget,
-            notices: listening,
-            generation_changes,
-            switchboard,
-            closing,
-            ended,
-            tasks,
-            command_timeout: self.command_timeout,
-            // A node that may not write is refused all the same.
-            knows_voters: AtomicBool::new(!may_write),
-        })
     }
 
     /// Takes part in the group's creation once this node has a ticket that it would take itself: were it chosen to create the group, nobody would join it.
@@ -279,6 +321,17 @@ impl Joining {
             Err(error) => Err(JoinError::Storage { group, error }),
         }
     }
+}
+
+/// The state of a group that the node's registry shares with the worker and the handles.
+struct Registration {
+    group: GroupId,
+    name: Arc<str>,
+    events: mpsc::UnboundedSender<Event>,
+    status: Arc<Watched<GroupStatus>>,
+    meter: Arc<GroupMeter>,
+    ended: watch::Receiver<bool>,
+    entered: Arc<Entered>,
 }
 
 /// Notes that the node is in the group for as long as a share of it exists.
