@@ -14,11 +14,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::history::Follower;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::segments;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::fanout::Behind;
 use super::producer::Core;
 use crate::runtime::run_blocking;
 
@@ -156,7 +156,7 @@ impl Folding {
     /// Folds what the producer sends until it ends.
     pub(super) async fn run(self: Arc<Self>, core: Arc<Core>) {
         let runtime = &core.runtime;
-        while poll_fn(|cx| core.fanout.poll_behind(Behind::Fold, cx)).await {
+        while poll_fn(|cx| core.fanout.poll_behind(Follower::Fold, cx)).await {
             let pause = runtime.sleep_until(runtime.now() + INTERVAL, "batch of a fold");
             crate::select! {
                 () = core.retire.cancelled() => {},
@@ -166,7 +166,7 @@ impl Folding {
             let folded = run_blocking(&**runtime, "fold messages", move || folding.advance(&of));
             if folded.await != Some(true) {
                 // The application's code has panicked, which was reported. Messages flow without it.
-                core.fanout.follow_no_more(Behind::Fold);
+                core.fanout.follow_no_more(Follower::Fold);
                 return;
             }
         }
@@ -224,7 +224,7 @@ fn catch_up(state: &mut dyn State, core: &Core) -> Option<u64> {
     let until = core.fanout.next();
     let mut folded = 0;
     loop {
-        let (frames, end) = core.fanout.take_behind(Behind::Fold, BATCH_LEN)?;
+        let (frames, end) = core.fanout.take_behind(Follower::Fold, BATCH_LEN)?;
         if frames.is_empty() || folded >= until {
             // What was taken and not folded is given again.
             return Some(if frames.is_empty() { end } else { folded });
@@ -234,7 +234,7 @@ fn catch_up(state: &mut dyn State, core: &Core) -> Option<u64> {
                 state.fold(message);
             }
         }
-        core.fanout.followed(Behind::Fold, end);
+        core.fanout.followed(Follower::Fold, end);
         folded = end;
     }
 }

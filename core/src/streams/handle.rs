@@ -14,7 +14,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, decode};
 use smalti_discovery::{LocalChange, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
-use smalti_messaging::streams::history::{History, Position, Start};
+use smalti_messaging::streams::history::{History, MessageType, Position, Start};
 use smalti_messaging::streams::{
     BEGINNINGS_SINCE, Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, ProducerInstance, Refusal,
     STREAMS_ALPN, Subscribe, SubscribeFrom, consumer as consumer_machine,
@@ -24,7 +24,7 @@ use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::answer::Answer;
-use super::archive::{Archive, DataDir, Writing, Written};
+use super::archive::{Archive, DataDir, Writing};
 use super::capacity::Capacity;
 use super::condition::Subscribers;
 use super::consumer::{self, Consumer, ConsumerBuilder, ConsumerSettings};
@@ -152,9 +152,9 @@ pub(crate) fn start(
 }
 
 /// What messages of `D` are.
-fn written<D: Datum>() -> Written {
+fn message_type<D: Datum>() -> MessageType {
     let description = D::description().and_then(Schema::to_bytes);
-    Written {
+    MessageType {
         schema: D::schema(),
         description: description.map(Bytes::from),
     }
@@ -277,7 +277,7 @@ impl Streams {
         let generation = registry.generations;
         registry.generations += 1;
         let stored = self.stored::<D>(history.as_ref(), &registry)?;
-        let written = written::<D>();
+        let message_type = message_type::<D>();
         // Late consumers get what is kept.
         let minimum = usize::from(history.is_none());
         let online_when = settings.online_when;
@@ -293,7 +293,7 @@ impl Streams {
                 folding: settings.folding.map(Arc::new),
                 disk: self.0.disk.clone(),
                 selects: selects::<D>,
-                written: written.clone(),
+                message_type: message_type.clone(),
             },
             notices.downgrade(),
         );
@@ -343,7 +343,7 @@ impl Streams {
         let handle = Arc::new(Handle(core));
         let registered = Registered {
             schema,
-            description: written.description,
+            description: message_type.description,
             history: stored,
             handle: Arc::downgrade(&handle),
             requests,
@@ -400,7 +400,7 @@ impl Streams {
             folding: None,
             disk: DataDir::default(),
             selects: selects::<D>,
-            written: written::<D>(),
+            message_type: message_type::<D>(),
         };
         let (ended, _) = broadcast::channel(1);
         let core = self.core(D::stream_id(), &nothing, ended.downgrade());

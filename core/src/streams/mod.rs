@@ -22,7 +22,6 @@ mod preference;
 mod producer;
 mod producer_worker;
 mod reader;
-mod replay;
 mod roster;
 mod undelivered;
 mod view;

@@ -16,20 +16,19 @@ use smalti_discovery::PeerEntry;
 use smalti_messaging::datum::{Datum, decode_by};
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::egress::BURST;
-use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::history::{Follower, History, MessageType, Selects};
 use smalti_messaging::streams::producer::{Config, Event};
 use smalti_messaging::streams::segment::SEGMENT_LEN;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use super::archive::{Archive, DataDir, Written};
+use super::archive::{Archive, DataDir};
 use super::capacity::Capacity;
 use super::condition::{Predicate, Subscribers, When};
 use super::error::{NotSynced, ProducerError, SendError, TrySendError};
-use super::fanout::{Behind, Fanout, PushError};
+use super::fanout::{Fanout, PushError};
 use super::folding::{Fold, Folding};
 use super::handle::Streams;
-use super::replay::Selects;
 use super::roster::{Roster, Stats};
 use super::undelivered::{self, UndeliveredSink};
 use crate::meters::Kept;
@@ -88,7 +87,7 @@ pub(super) struct Core {
     /// Chooses from what is kept.
     pub(super) selects: Selects,
     /// What its messages are.
-    pub(super) written: Written,
+    pub(super) message_type: MessageType,
     /// What is on disk of what was sent.
     pub(super) archive: Option<Arc<Archive>>,
     /// The state that its messages are folded into.
@@ -105,7 +104,7 @@ pub(super) struct Queue {
     pub(super) folding: Option<Arc<Folding>>,
     pub(super) disk: DataDir,
     pub(super) selects: Selects,
-    pub(super) written: Written,
+    pub(super) message_type: MessageType,
 }
 
 /// Whether criteria choose the message that `encoded` is, which a type of the schema `writer` has written if that is given.
@@ -141,9 +140,9 @@ impl Core {
         let mut fanout = Fanout::new(queue.capacity, segment_len, queue.keeps_undelivered);
         let mut archive = None;
         if let Some(history) = &queue.history {
-            let disk = history.name.as_ref().map(|_| Behind::Disk);
-            let fold = queue.folding.as_ref().map(|_| Behind::Fold);
-            let followers: Vec<Behind> = disk.into_iter().chain(fold).collect();
+            let disk = history.name.as_ref().map(|_| Follower::Disk);
+            let fold = queue.folding.as_ref().map(|_| Follower::Fold);
+            let followers: Vec<Follower> = disk.into_iter().chain(fold).collect();
             fanout = fanout.keeping(history.clone(), &followers);
             archive = history.name.clone().map(|name| {
                 let (runtime, disk) = (runtime.clone(), queue.disk.clone());
@@ -159,7 +158,7 @@ impl Core {
             runtime,
             max_egress: queue.max_egress,
             selects: queue.selects,
-            written: queue.written.clone(),
+            message_type: queue.message_type.clone(),
             archive,
             folding: queue.folding.clone(),
             senders: AtomicU64::new(0),
@@ -175,7 +174,7 @@ impl Core {
         };
         let index = archive.index().unwrap_or_default();
         Some(Kept {
-            messages: index.end - index.first(),
+            messages: index.end() - index.first(),
             bytes: index.bytes(),
         })
     }

@@ -11,6 +11,7 @@ use smalti_base::schema::Difference;
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{CloseCode, decode};
 use smalti_discovery::Catalog;
+use smalti_messaging::streams::history::Origin;
 use smalti_messaging::streams::producer::{Input, Machine, Output, SubscriptionId};
 use smalti_messaging::streams::{
     Beginning, Criteria, Place, Refusal, Reply, Subscribe, Verdict as Judged, producer as machine,
@@ -214,8 +215,7 @@ struct Live {
 enum Past {
     Unwanted,
     Missing,
-    /// Messages of former lives are missing before it, and cannot be counted from the place alone.
-    From(Place, u64),
+    From(Origin),
 }
 
 /// A consumer that waits for a place.
@@ -477,15 +477,11 @@ impl Worker {
         let counters = Arc::new(Counters::new(self.meter.clone()));
         let criteria = subscribe.criteria;
         let past = self.begin_in_the_past(id, criteria.as_ref(), beginning, instance);
-        let mut missing = 0;
-        let accepted = match past {
-            Past::From(place, not_kept) => {
-                missing = not_kept;
-                place
-            }
+        let origin = match past {
+            Past::From(origin) => origin,
             Past::Unwanted | Past::Missing => {
                 let next = self.core.fanout.subscribe(id, criteria.clone());
-                Place { instance, next }
+                Place { instance, next }.into()
             }
         };
         let line = Line {
@@ -508,9 +504,8 @@ impl Worker {
             tasks: self.tasks.clone(),
             core: self.core.clone(),
             id,
-            accepted,
+            origin,
             instance,
-            missing,
             criteria,
             has_no_past: matches!(past, Past::Missing),
             folding: (self.core.folding.clone())
@@ -545,7 +540,7 @@ impl Worker {
             let now = WallTime::default();
             let next = core.fanout.subscribe_from(id, None, &beginning, now);
             return next.map_or(Past::Missing, |next| {
-                Past::From(Place { instance, next }, 0)
+                Past::From(Place { instance, next }.into())
             });
         }
         if let Some(archive) = &core.archive {
@@ -557,34 +552,17 @@ impl Worker {
             let offset = core.fanout.subscribe_stored(id, criteria, |end| {
                 index.beginning(&beginning, archive.limits(), end, now)
             });
-            let life = offset.and_then(|offset| Some((offset, index.life(offset)?)));
-            let Some((offset, life)) = life else {
+            let Some(origin) = offset.and_then(|offset| index.origin(&beginning, offset)) else {
                 core.fanout.unsubscribe(id);
                 return Past::Missing;
             };
-            let place = Place {
-                instance: life.instance,
-                next: offset - life.first,
-            };
-            let missing = match beginning {
-                Beginning::At(asked) if asked.instance != place.instance => {
-                    let due = index.offset(&asked).unwrap_or(offset);
-                    // The consumer counts those of the life that it is told of.
-                    offset.saturating_sub(due).saturating_sub(place.next)
-                }
-                _ => 0,
-            };
-            return Past::From(place, missing);
+            return Past::From(origin);
         }
-        let beginning = match beginning {
-            // It stands in a former life, of which nothing is left: all of this one is new to it.
-            Beginning::At(place) if place.instance != instance => Beginning::Oldest,
-            beginning => beginning,
-        };
+        let beginning = beginning.within_run(instance);
         let now = Clock::wall(&*core.runtime);
         let first = core.fanout.subscribe_from(id, criteria, &beginning, now);
         first.map_or(Past::Missing, |next| {
-            Past::From(Place { instance, next }, 0)
+            Past::From(Place { instance, next }.into())
         })
     }
 

@@ -9,18 +9,19 @@ use bytes::Bytes;
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::streams::egress::Egress;
+use smalti_messaging::streams::history::{Index, Origin, Replay};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::marker;
-use smalti_messaging::streams::{Criteria, Marker, Place, ProducerInstance, Refusal, Reply};
+use smalti_messaging::streams::{Criteria, Marker, ProducerInstance, Refusal, Reply};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::answer::Answer;
+use super::archive::Reader;
 use super::fanout::{BATCH_LEN, Taken};
 use super::folding::{Folding, Snapshot};
 use super::producer::Core;
 use super::producer_worker::{Event, FAREWELL_TIMEOUT, Request};
-use super::replay::Replay;
 use super::roster::Counters;
 use crate::connections::framed::{FrameReader, write_chunks};
 use crate::connections::{Lease, LinkError};
@@ -75,11 +76,9 @@ pub(super) struct Grant {
     pub(super) tasks: Tasks,
     pub(super) core: Arc<Core>,
     pub(super) id: SubscriptionId,
-    pub(super) accepted: Place,
+    pub(super) origin: Origin,
     /// The present life of the producer.
     pub(super) instance: ProducerInstance,
-    /// Messages that the consumer lacks of former lives, and that are not kept any more.
-    pub(super) missing: u64,
     pub(super) criteria: Option<Criteria>,
     /// Whether the consumer has asked for messages of the past, and there are none.
     pub(super) has_no_past: bool,
@@ -204,7 +203,7 @@ async fn hear(
 /// all of it by then; `false` where the transport still has some.
 async fn write(grant: &Grant, answer: &mut Answer) -> Result<bool, StreamError> {
     let core = &grant.core;
-    let mut accepted = grant.accepted;
+    let mut accepted = grant.origin.place;
     let mut snapshot = None;
     if let Some(folding) = &grant.folding {
         let Some(taken) = folding.clone().begin(core.clone(), grant.id).await else {
@@ -272,12 +271,11 @@ impl Sending<'_> {
         let core = &grant.core;
         let burst_len = self.egress.as_ref().map_or(usize::MAX, Egress::burst_len);
         let limit = burst_len.min(BATCH_LEN);
-        // Where something is missing before it, the consumer is told so with the life that follows.
-        let is_present = grant.accepted.instance == grant.instance && grant.missing == 0;
+        let mut reader = Reader::default();
         let mut replay = Replay::new(
-            is_present.then_some(grant.instance),
-            grant.missing,
-            core.written.clone(),
+            grant.origin,
+            grant.instance,
+            core.message_type.clone(),
             grant.criteria.clone(),
             core.selects,
         );
@@ -300,23 +298,18 @@ impl Sending<'_> {
                 } => {
                     // What was kept is there at once, and may be much.
                     let_others_run().await;
-                    let mut read = std::mem::take(&mut chunks);
-                    if let Some(index) = core.archive.as_ref().and_then(|it| it.index())
-                        && let Some(life) = index.lives.back()
-                    {
-                        replay.enter(life, from, 0, &mut chunks);
-                    }
-                    let messages = replay.turn(from, live, messages, &mut read);
-                    chunks.append(&mut read);
-                    messages
+                    let index = core.archive.as_ref().and_then(|archive| archive.index());
+                    let run = index.as_deref().and_then(Index::current_run);
+                    replay.convert_buffered(run, from, live, messages, &mut chunks)
                 }
                 Taken::Stored(offset) => {
                     let Some(archive) = &core.archive else {
                         return Ok(());
                     };
-                    let read = replay.read(archive, offset, limit, &mut chunks).await;
-                    core.fanout.read_up_to(grant.id, read.1);
-                    read.0
+                    let found = archive.read(&mut reader, offset, limit).await;
+                    let (messages, next) = replay.push_stored(offset, found, &mut chunks);
+                    core.fanout.read_up_to(grant.id, next);
+                    messages
                 }
                 Taken::End => return Ok(()),
             };

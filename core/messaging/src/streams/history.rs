@@ -1,4 +1,25 @@
-//! What producers keep of what they have sent, and where consumers begin with it.
+//! Message histories: what a producer retains, and what a late consumer receives.
+//!
+//! Applications configure a history with [`History`] and [`Start`]. The other types implement it
+//! without I/O:
+//!
+//! - [`Buffer`] retains segments in memory and enforces the limits.
+//! - [`Index`] describes the files of a durable history, and [`Record`] is their format.
+//! - [`Cursor`] tracks a subscription until it has caught up.
+//! - [`Scan`] assembles records into batches, and [`Replay`] converts batches into the frames for
+//!   one consumer.
+//!
+//! Sequence numbers restart at zero in each [`Run`] of a producer. A durable history therefore
+//! addresses messages by their *offset*, which counts the messages of all runs.
+
+mod buffer;
+mod cursor;
+mod index;
+mod record;
+mod replay;
+mod scan;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 
@@ -6,6 +27,12 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 
+pub use self::buffer::{BLOCK_LEN, Buffer, Follower, RETAINED_MIN, RetainedSegment, SEGMENT_SPAN};
+pub use self::cursor::{CatchUp, Cursor, Source};
+pub use self::index::{FileInfo, Index, Origin};
+pub use self::record::{MessageType, Record, Run};
+pub use self::replay::{Replay, Selects};
+pub use self::scan::{Batch, Found, Scan, Step};
 use super::{Beginning, Place};
 
 /// The most bytes that are kept unless another number is given: 256 MiB.
@@ -29,9 +56,9 @@ const STORED_BYTES_MAX: u64 = 1 << 30;
 pub struct History {
     /// What it is called on disk; `None` where it is in memory.
     pub name: Option<String>,
-    pub messages: u64,
-    pub age: Duration,
-    pub bytes: u64,
+    messages: u64,
+    age: Duration,
+    bytes: u64,
 }
 
 impl History {

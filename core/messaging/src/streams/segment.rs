@@ -299,7 +299,7 @@ pub fn marker(first: u64, marker: &Marker) -> Bytes {
 }
 
 /// A frame that says something else in place of messages.
-pub fn without_messages(first: u64, at: WallTime, said: &impl Serialize) -> Bytes {
+pub(crate) fn without_messages(first: u64, at: WallTime, said: &impl Serialize) -> Bytes {
     let mut out = BytesMut::new();
     let writer = SegmentWriter::begin(&mut out, first, at);
     // It is of types that all have an encoding.
@@ -333,7 +333,7 @@ pub fn parse_marker(frame: &[u8]) -> Result<Option<(u64, Marker)>, SegmentError>
 }
 
 /// One frame with the messages of several, of which each follows right upon the one before. All are complete, and not selected.
-pub fn join<'a>(frames: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes {
+pub(crate) fn join<'a>(frames: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes {
     const BODY: usize = FRAME_HEADER_LEN + HEADER_LEN;
     let len = frames.clone().map(<[u8]>::len).sum();
     let mut out = BytesMut::with_capacity(len);
@@ -350,7 +350,7 @@ pub fn join<'a>(frames: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes {
 }
 
 /// The messages of a segment with these sequence numbers, as a frame of their own. `None` where `frame` (without the frame's length) is no segment.
-pub fn cut(frame: Bytes, sequences: Range<u64>) -> Option<Bytes> {
+pub(crate) fn cut(frame: Bytes, sequences: Range<u64>) -> Option<Bytes> {
     let mut segment = Segment::parse(frame).ok()?;
     let mut out = BytesMut::new();
     let mut writer = SegmentWriter::begin(&mut out, sequences.start, segment.at());

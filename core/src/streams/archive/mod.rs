@@ -15,15 +15,13 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use smalti_base::time::{Duration, Instant, WallTime};
-use smalti_messaging::streams::history::History;
-use smalti_messaging::streams::{Beginning, ProducerInstance};
+use smalti_base::time::{Duration, Instant};
+use smalti_messaging::streams::ProducerInstance;
+use smalti_messaging::streams::history::{Follower, Found, History, Index};
 use tokio::sync::{Notify, Semaphore};
 
 use self::files::Files;
-pub(super) use self::files::{Index, Life, Written};
-pub(super) use self::reading::{Found, Reader};
-use super::fanout::Behind;
+pub(super) use self::reading::Reader;
 use super::producer::Core;
 use crate::runtime::{Clock, Disk, Runtime, run_blocking};
 use crate::watch;
@@ -85,7 +83,7 @@ impl State {
     /// How many messages of the present life are durable.
     fn synced(&self) -> u64 {
         let index = self.index.as_ref();
-        index.map_or(0, |index| index.end - index.present())
+        index.map_or(0, |index| index.end() - index.base())
     }
 }
 
@@ -171,8 +169,7 @@ impl Archive {
             }
             self.pause().await;
         }
-        let after = self.index().map_or(0, |index| index.after_part(offset));
-        Found::Nothing(after.max(offset + 1))
+        Found::Nothing((self.index()).map_or(offset + 1, |index| index.skip_file(offset)))
     }
 
     /// Writes what the producer sends until it has ended and all is durable. Whatever fails is tried again: until then messages wait in memory.
@@ -184,7 +181,7 @@ impl Archive {
         let (mut begun, mut is_failing, mut ended) = (Instant::ZERO, false, None);
         loop {
             if files.is_some() {
-                if !poll_fn(|cx| core.fanout.poll_behind(Behind::Disk, cx)).await {
+                if !poll_fn(|cx| core.fanout.poll_behind(Follower::Disk, cx)).await {
                     break;
                 }
                 self.gather(begun, core).await;
@@ -220,7 +217,7 @@ impl Archive {
             .runtime
             .sleep_until(begun + SYNC_INTERVAL, "batch of a history");
         let mut pause = pin!(pause);
-        while !is_wanted() && core.fanout.waiting(Behind::Disk) < WRITE_LEN as u64 {
+        while !is_wanted() && core.fanout.waiting(Follower::Disk) < WRITE_LEN as u64 {
             crate::select! {
                 () = core.retire.cancelled() => return,
                 () = &mut pause => return,
@@ -239,17 +236,17 @@ impl Archive {
         let Some(disk) = self.disk.get() else {
             return (None, Err(io::Error::other("the node has shut down")));
         };
-        let (name, written) = (self.name.clone(), writing.core.written.clone());
+        let (name, message_type) = (self.name.clone(), writing.core.message_type.clone());
         let (instance, limits) = (writing.instance, self.limits.clone());
         let now = Clock::wall(&*self.runtime);
         let opening = run_blocking(&*self.runtime, "open a history", move || {
             let mut files = Files::open(disk, &name)?;
-            files.begin(instance, written, &limits, now)?;
+            files.begin(instance, message_type, &limits, now)?;
             Ok::<_, io::Error>(files)
         });
         match opening.await.unwrap_or_else(|| Err(unfinished())) {
             Ok(files) => {
-                writing.core.fanout.store_from(files.index.present());
+                writing.core.fanout.store_from(files.index.base());
                 self.publish(&files);
                 (Some(files), Ok(()))
             }
@@ -259,7 +256,7 @@ impl Archive {
 
     /// Writes a batch. What could not be written stays in memory. Gives no files where they have to be opened anew.
     async fn store(&self, mut files: Files, core: &Core) -> (Option<Files>, io::Result<()>) {
-        let batch = core.fanout.take_behind(Behind::Disk, WRITE_LEN);
+        let batch = core.fanout.take_behind(Follower::Disk, WRITE_LEN);
         let (segments, end) = batch.unwrap_or_default();
         let (limits, now) = (self.limits.clone(), Clock::wall(&*self.runtime));
         let writing = run_blocking(&*self.runtime, "write a history", move || {
@@ -272,7 +269,7 @@ impl Archive {
         if written.is_ok() {
             // In this order: what has left the memory can be read.
             self.publish(&files);
-            core.fanout.followed(Behind::Disk, end);
+            core.fanout.followed(Follower::Disk, end);
         }
         (Some(files), written)
     }
@@ -285,28 +282,4 @@ impl Archive {
 
 fn unfinished() -> io::Error {
     io::Error::other("the work on its files did not come to its end")
-}
-
-impl Index {
-    /// The offset at which a subscription begins, where `end` is that of the message which is sent next.
-    pub(super) fn beginning(
-        &self,
-        beginning: &Beginning,
-        limits: &History,
-        end: u64,
-        now: WallTime,
-    ) -> u64 {
-        let oldest = self.first_within(limits.age, now);
-        let last = |messages: u64| {
-            let first = end.saturating_sub(messages.min(limits.messages));
-            first.max(oldest)
-        };
-        let offset = match beginning {
-            Beginning::Now | Beginning::State(_) => end,
-            Beginning::Last(messages) => last(*messages),
-            Beginning::Oldest => last(u64::MAX),
-            Beginning::At(place) => self.offset(place).unwrap_or_else(|| last(u64::MAX)),
-        };
-        offset.clamp(self.first().min(end), end)
-    }
 }

@@ -1,48 +1,30 @@
-//! Reads a durable history for one consumer, in order. Nothing here waits for who writes, nor does that wait for it.
+//! Reads the files of a durable history for one consumer. Readers and the writer never wait for
+//! each other.
 
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use smalti_base::wire::FRAME_HEADER_LEN;
-use smalti_messaging::streams::segment::{Header, cut};
+use smalti_messaging::streams::history::{Found, Index, Record, Scan, Step};
 
-use super::files::{Chunk, Index, Life, Record, file_name, life_of};
+use super::files::{Chunk, file_name};
 use crate::runtime::DiskFile;
 
-/// Segments of one life that follow one upon the other.
-pub(in super::super) struct Batch {
-    pub(in super::super) life: Life,
-    /// The offset of the first message.
-    pub(in super::super) first: u64,
-    /// The offset after the last message.
-    pub(in super::super) next: u64,
-    pub(in super::super) messages: u64,
-    pub(in super::super) frames: Vec<Bytes>,
-}
-
-/// What there is from an offset on.
-pub(in super::super) enum Found {
-    Messages(Batch),
-    /// Nothing that can be read before this offset.
-    Nothing(u64),
-}
-
-/// Where a consumer reads.
+/// The read position of one consumer.
 #[derive(Default)]
 pub(in super::super) struct Reader {
-    /// The file, its number, and its next record.
-    place: Option<(Arc<dyn DiskFile>, u64, u64)>,
-    /// The offset of the first message of the life that the next record is of.
-    life: u64,
+    /// The open file, its number, and the position of its next record.
+    file: Option<(Arc<dyn DiskFile>, u64, u64)>,
+    /// The first offset of the run that the next record belongs to.
+    base: u64,
     chunk: Chunk,
 }
 
 impl Reader {
-    /// Gives the messages from `offset` on, of one life and until they are more than `limit` bytes. What is not as it was written is passed over. Blocks.
+    /// Reads about `limit` bytes of one run's messages, starting at `offset`. Corrupt records are
+    /// skipped. This call blocks.
     ///
     /// # Errors
-    /// Where the disk fails. The next call tries again.
+    /// Returns the disk's error if no message could be read. The call can be retried.
     pub(super) fn read(
         &mut self,
         open: impl Fn(&str) -> io::Result<Arc<dyn DiskFile>>,
@@ -51,86 +33,43 @@ impl Reader {
         offset: u64,
         limit: usize,
     ) -> io::Result<Found> {
-        let after = index.parts.partition_point(|part| part.first <= offset);
-        let place = after.saturating_sub(1);
-        let until = index.after_part(offset);
-        // Always further, so that nobody reads the same for ever.
-        let nothing = Found::Nothing(until.max(offset + 1));
-        let Some(part) = index.parts.get(place) else {
-            return Ok(nothing);
+        let mut scan = Scan::new(index, offset, &mut self.base);
+        let Some(info) = index.file_at(offset) else {
+            return Ok(scan.finish());
         };
-        if self.place.as_ref().is_none_or(|it| it.1 != part.number) {
+        if self.file.as_ref().is_none_or(|it| it.1 != info.number) {
             self.chunk = Chunk::default();
-            self.place = match open(&file_name(name, part.number)) {
-                Ok(file) => Some((file, part.number, 0)),
-                // It has just been dropped.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(nothing),
+            self.file = match open(&file_name(name, info.number)) {
+                Ok(file) => Some((file, info.number, 0)),
+                // The file has expired since the index was published.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(scan.finish()),
                 Err(error) => return Err(error),
             };
         }
-        let mut batch: Option<Batch> = None;
-        let mut len = 0;
-        while len < limit
-            && let Some((file, _, at)) = &mut self.place
+        while scan.len() < limit
+            && let Some((file, _, position)) = &mut self.file
         {
-            let record = self.chunk.record(&**file, *at, part.len, limit);
-            let record = match record {
-                // What was read before is given first.
-                Err(_) if batch.is_some() => break,
-                record => record?,
+            let record = match self.chunk.record(&**file, *position, info.len, limit) {
+                Ok(Some(record)) => record,
+                Err(error) if scan.is_empty() => return Err(error),
+                // After an error, deliver the batch. The next call retries the failed read.
+                Ok(None) | Err(_) => break,
             };
-            let Some(record) = record else {
-                break;
-            };
-            let record_len = record.len();
-            let Record::Frame(frame) = record else {
-                tracing::error!(history = name, "a history is damaged: messages are missing");
-                *at += record_len;
-                continue;
-            };
-            if let Some(first) = life_of(&frame) {
-                if batch.is_some() {
-                    break;
+            let len = record.stored_len();
+            let step = match record {
+                Record::Frame(frame) => scan.push(frame),
+                Record::Corrupt(_) => {
+                    tracing::error!(history = name, "a history is damaged: messages are missing");
+                    Step::Continue
                 }
-                self.life = first;
-                *at += record_len;
-                continue;
+            };
+            if step != Step::StopBefore {
+                *position += len;
             }
-            *at += record_len;
-            let header = Header::of(&frame);
-            let first = self.life + header.first;
-            let end = first + u64::from(header.count);
-            if end <= offset {
-                continue;
-            }
-            if first >= until {
-                // It was written before a failure, and again to the next file.
+            if step != Step::Continue {
                 break;
             }
-            let (from, to) = (first.max(offset), end.min(until));
-            let frame = if (from, to) == (first, end) {
-                Some(frame)
-            } else {
-                cut(
-                    frame.slice(FRAME_HEADER_LEN..),
-                    from - self.life..to - self.life,
-                )
-            };
-            let (Some(frame), Some(life)) = (frame, index.life(from)) else {
-                continue;
-            };
-            len += frame.len();
-            let batch = batch.get_or_insert_with(|| Batch {
-                life: life.clone(),
-                first: from,
-                next: from,
-                messages: 0,
-                frames: Vec::new(),
-            });
-            batch.frames.push(frame);
-            batch.messages += to - from;
-            batch.next = to;
         }
-        Ok(batch.map_or(nothing, Found::Messages))
+        Ok(scan.finish())
     }
 }

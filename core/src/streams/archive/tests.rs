@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use smalti_base::id::Digest;
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
+use smalti_messaging::streams::history::MessageType;
 use smalti_messaging::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
 use smalti_messaging::streams::{Beginning, Place};
 
@@ -127,8 +128,8 @@ impl DiskFile for Opened {
     }
 }
 
-fn written(kind: u8) -> Written {
-    Written {
+fn written(kind: u8) -> MessageType {
+    MessageType {
         schema: Digest::from_bytes([kind; 32]),
         description: Some(Bytes::from(vec![kind; 9])),
     }
@@ -162,7 +163,7 @@ fn segment(life: u8, first: u64, count: u64) -> Vec<Bytes> {
 /// The offsets of all messages from `offset` on, with the life and the number that each says of itself.
 fn read(disk: &Memory, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8, u8)> {
     let (mut reader, mut offset, mut messages) = (Reader::default(), offset, Vec::new());
-    while offset < index.end {
+    while offset < index.end() {
         let batch = match reader
             .read(|file| disk.open(file), "test", index, offset, limit)
             .unwrap()
@@ -177,8 +178,8 @@ fn read(disk: &Memory, index: &Index, offset: u64, limit: usize) -> Vec<(u64, u8
         for frame in &batch.frames {
             let mut segment = Segment::parse(frame.slice(FRAME_HEADER_LEN..)).unwrap();
             while let Some((sequence, message)) = segment.take() {
-                assert_eq!(batch.life.instance, life(message[0]));
-                messages.push((batch.life.first + sequence, message[0], message[1]));
+                assert_eq!(batch.run.instance, life(message[0]));
+                messages.push((batch.run.first + sequence, message[0], message[1]));
             }
         }
         assert_eq!((messages.len() - before) as u64, batch.messages);
@@ -224,7 +225,7 @@ proptest! {
         for step in steps {
             match step {
                 Step::Append(count) => {
-                    let first = files.index.end - next;
+                    let first = files.index.end() - next;
                     let segments = [segment(number, next, 1), segment(number, next + 1, count)];
                     files.append(&segments, next + 1 + count, &limits, now).unwrap();
                     kept.extend((next..=next + count).map(|n| (first + n, number, n as u8)));
@@ -247,7 +248,7 @@ proptest! {
                 }
             }
             let index = &files.index;
-            prop_assert!(index.end - index.first() >= 300.min(kept.len() as u64) || index.bytes() > 200_000);
+            prop_assert!(index.end() - index.first() >= 300.min(kept.len() as u64) || index.bytes() > 200_000);
             prop_assert!(index.bytes() < 700_000, "{}", index.bytes());
             let first = index.first();
             let due: Vec<_> = kept.iter().copied().filter(|(offset, ..)| *offset >= first).collect();
@@ -255,10 +256,10 @@ proptest! {
             if !due.is_empty() {
                 let (offset, of, sequence) = due[from.index(due.len())];
                 prop_assert_eq!(&read(&disk, index, offset, limit)[0], &(offset, of, sequence));
-                let life = index.life(offset).unwrap();
+                let life = index.run_at(offset).unwrap();
                 let place = Place { instance: life.instance, next: offset - life.first };
                 prop_assert_eq!(index.offset(&place), Some(offset));
-                prop_assert_eq!(index.beginning(&Beginning::At(place), &limits, index.end, now), offset);
+                prop_assert_eq!(index.beginning(&Beginning::At(place), &limits, index.end(), now), offset);
             }
         }
     }
@@ -291,7 +292,7 @@ fn a_damaged_record_takes_no_other_with_it() {
     drop(files);
     let files = open(1);
     assert_eq!(read(&disk, &files.index, 0, 1_000), [(0, 0, 0), (2, 0, 2)]);
-    assert_eq!(files.index.end, 3);
+    assert_eq!(files.index.end(), 3);
 }
 
 #[test]
@@ -314,11 +315,11 @@ fn messages_of_the_past_go_with_their_files() {
     // After a pause nothing is left that is young enough, although the files are there.
     let begins = |seconds| {
         let index = &files.index;
-        index.beginning(&Beginning::Oldest, &limits, index.end, at(seconds))
+        index.beginning(&Beginning::Oldest, &limits, index.end(), at(seconds))
     };
     assert_eq!(begins(200), files.index.first());
     assert_eq!(begins(1_000), 200);
     // Another history has files of its own.
     let other = Files::open(Arc::new(disk), "test-2").unwrap();
-    assert_eq!(other.index.end, 0);
+    assert_eq!(other.index.end(), 0);
 }

@@ -7,33 +7,40 @@ use proptest::prelude::*;
 use smalti_base::time::Duration;
 use smalti_base::wire::FrameBuffer;
 use smalti_messaging::datum::Raw;
-use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::history::{History, MessageType, Replay};
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
 };
 use smalti_messaging::streams::{Beginning, Marker, Place, ProducerInstance};
 
-use super::kept::Kept;
 use super::*;
-use crate::streams::archive::Written;
 use crate::streams::producer::selects;
-use crate::streams::replay::Replay;
 
 const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
 
 fn keeping(history: History, segment_len: usize, spare: u64) -> Fanout {
     let fanout = Fanout::new(20, segment_len, false);
-    fanout.lock().all.kept = Some(Kept::new(history, spare));
+    fanout.lock().all.kept = Some(Buffer::new(history, spare));
     fanout.set_online(true, None);
     fanout
 }
 
 fn replay(criteria: Option<Criteria>) -> Replay {
-    let written = Written {
+    let message_type = MessageType {
         schema: Raw::schema(),
         description: None,
     };
-    Replay::new(Some(INSTANCE), 0, written, criteria, selects::<Raw>)
+    let place = Place {
+        instance: INSTANCE,
+        next: 0,
+    };
+    Replay::new(
+        place.into(),
+        INSTANCE,
+        message_type,
+        criteria,
+        selects::<Raw>,
+    )
 }
 
 /// One consumer, as its node sees what it is sent.
@@ -87,7 +94,8 @@ impl Consumer {
                 messages,
                 live,
             }) => {
-                self.replay.turn(from, live, messages, &mut frames);
+                self.replay
+                    .convert_buffered(None, from, live, messages, &mut frames);
             }
             Poll::Ready(Taken::Stored(_)) => panic!("nothing is on disk"),
             Poll::Ready(Taken::End) | Poll::Pending => return false,
@@ -245,31 +253,14 @@ proptest! {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "each has one of its own")]
-fn a_late_consumer_gets_all(fanout: Fanout) {
+#[test]
+fn a_late_consumer_gets_all_in_several_batches() {
+    let fanout = keeping(History::last(1_000), 200, 0);
     (0..100).for_each(|_| push(&fanout, "a message", WallTime::default()));
     let mut late = Consumer::new(0, None);
     late.begin(&fanout, &Beginning::Oldest, WallTime::default());
     while late.take(&fanout, 300) {}
     assert_eq!(late.received, (0..100).collect::<Vec<u64>>());
-}
-
-#[test]
-fn a_late_consumer_gets_all_in_several_batches() {
-    a_late_consumer_gets_all(keeping(History::last(1_000), 200, 0));
-}
-
-#[cfg(feature = "testing")]
-#[test]
-fn deliberate_bugs_are_noticed() {
-    use smalti_base::Mutant;
-    let noticed_by: [(Mutant, fn(Fanout)); 1] =
-        [(Mutant::PlaceBeforeCaughtUp, a_late_consumer_gets_all)];
-    smalti_base::assert_noticed(&noticed_by, |mutant| {
-        let fanout = keeping(History::last(1_000), 200, 0);
-        fanout.lock().all.kept.as_mut().unwrap().mutant = Some(mutant);
-        fanout
-    });
 }
 
 #[test]

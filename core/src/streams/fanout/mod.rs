@@ -11,7 +11,6 @@
 //! Where the producer keeps what it has sent, who begins in the past reads from there, with no place in the queue. When nothing
 //! is left for it, it gets its place at the end of the queue under the same lock: so there is no gap, and nothing comes twice.
 
-mod kept;
 mod past;
 mod send_queue;
 mod undelivered;
@@ -32,12 +31,11 @@ use smalti_base::schema::Difference;
 use smalti_base::time::WallTime;
 use smalti_messaging::datum::{Datum, EncodeError};
 use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::history::{self, Buffer};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use tokio::sync::Notify;
 
-pub(super) use self::kept::Behind;
-use self::past::Reader;
 use self::send_queue::SendQueue;
 use self::undelivered::Undelivered;
 use super::capacity::{BYTES_MAX, Capacity, FEW};
@@ -130,6 +128,12 @@ struct State {
     unsuitable: Option<Unsuitable>,
     closed: bool,
     full_told: bool,
+}
+
+/// A subscription that reads from the history.
+struct Reader {
+    criteria: Option<Arc<Criteria>>,
+    cursor: history::Cursor,
 }
 
 /// Where a subscription stands.
@@ -303,9 +307,9 @@ impl Fanout {
     /// Lets a subscription end once it has taken what is queued for it now.
     pub(super) fn finish(&self, id: SubscriptionId) {
         let mut state = self.lock();
-        let end = state.next + state.all.kept.as_ref().map_or(0, |kept| kept.base);
+        let end = state.next + state.all.kept.as_ref().map_or(0, Buffer::base);
         if let Some(reader) = state.readers.get_mut(&id) {
-            reader.finish(end);
+            reader.cursor.finish(end);
         }
         let Some((send_queue, cursor, _)) = state.parts(id) else {
             return;

@@ -4,42 +4,26 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use smalti_base::mutant;
 use smalti_base::time::WallTime;
-use smalti_messaging::streams::history::History;
+use smalti_messaging::streams::history::{
+    Buffer, CatchUp, Cursor, Follower, History, RETAINED_MIN, Source,
+};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::{Beginning, Criteria};
 
-use super::kept::{Behind, Kept, SPARE};
-use super::{Fanout, State, Taken};
-use crate::admin::metrics;
+use super::{Fanout, Reader, State, Taken};
+use crate::meters::Kept;
 
 /// Names those behind the queue among the idle writers.
-const fn idle_id(who: Behind) -> SubscriptionId {
+const fn idle_id(who: Follower) -> SubscriptionId {
     SubscriptionId(u64::MAX - who as u64)
-}
-
-/// Where a subscription stands in what was kept.
-pub(super) struct Reader {
-    criteria: Option<Arc<Criteria>>,
-    /// The offset of the message that is due: its sequence number, where nothing is on disk.
-    next: u64,
-    /// The offset at which it is to end, or soon after it.
-    until: Option<u64>,
-}
-
-impl Reader {
-    /// Lets it end at this offset, or soon after it.
-    pub(super) const fn finish(&mut self, end: u64) {
-        self.until = Some(end);
-    }
 }
 
 impl Fanout {
     /// The same, which also keeps what was sent, within these limits.
-    pub(in super::super) fn keeping(self, limits: History, followers: &[Behind]) -> Self {
-        let mut kept = Kept::new(limits, SPARE);
-        followers.iter().for_each(|&who| kept.follow(who));
+    pub(in super::super) fn keeping(self, limits: History, followers: &[Follower]) -> Self {
+        let mut kept = Buffer::new(limits, RETAINED_MIN);
+        followers.iter().for_each(|&who| kept.add_follower(who));
         self.lock().all.kept = Some(kept);
         self
     }
@@ -50,19 +34,18 @@ impl Fanout {
         let Some(kept) = &mut state.all.kept else {
             return;
         };
-        let more = base - std::mem::replace(&mut kept.base, base);
+        let more = kept.set_base(base);
         // Those who were there before that was known.
         for reader in state.readers.values_mut() {
-            reader.next += more;
-            reader.until = reader.until.map(|until| until + more);
+            reader.cursor.shift(more);
         }
     }
 
     /// What a follower has not had, in bytes.
-    pub(in super::super) fn waiting(&self, who: Behind) -> u64 {
+    pub(in super::super) fn waiting(&self, who: Follower) -> u64 {
         let state = self.lock();
         let kept = state.all.kept.as_ref();
-        kept.and_then(|it| it.waiting(who)).unwrap_or(0)
+        kept.and_then(|it| it.backlog(who)).unwrap_or(0)
     }
 
     /// Whether all messages from `next` on are in memory.
@@ -72,10 +55,10 @@ impl Fanout {
     }
 
     /// Completes when there are messages that a follower has not had; gives `false` where there will be none any more.
-    pub(in super::super) fn poll_behind(&self, who: Behind, cx: &Context<'_>) -> Poll<bool> {
+    pub(in super::super) fn poll_behind(&self, who: Follower, cx: &Context<'_>) -> Poll<bool> {
         let mut state = self.lock();
         state.all.seal();
-        let waiting = state.all.kept.as_ref().and_then(|it| it.waiting(who));
+        let waiting = state.all.kept.as_ref().and_then(|it| it.backlog(who));
         match waiting {
             Some(1..) => return Poll::Ready(true),
             Some(0) if !state.closed => {}
@@ -89,26 +72,26 @@ impl Fanout {
     /// where nobody follows there.
     pub(in super::super) fn take_behind(
         &self,
-        who: Behind,
+        who: Follower,
         limit: usize,
     ) -> Option<(Vec<Vec<Bytes>>, u64)> {
         let mut state = self.lock();
         state.all.seal();
-        state.all.kept.as_mut()?.take_behind(who, limit)
+        state.all.kept.as_mut()?.unprocessed(who, limit)
     }
 
     /// A follower has had all messages before `end`.
-    pub(in super::super) fn followed(&self, who: Behind, end: u64) {
-        self.change_kept(|kept| kept.followed(who, end));
+    pub(in super::super) fn followed(&self, who: Follower, end: u64) {
+        self.change_kept(|kept| kept.processed(who, end));
     }
 
     /// Nobody follows there any more.
-    pub(in super::super) fn follow_no_more(&self, who: Behind) {
-        self.change_kept(|kept| kept.follow_no_more(who));
+    pub(in super::super) fn follow_no_more(&self, who: Follower) {
+        self.change_kept(|kept| kept.remove_follower(who));
     }
 
     /// Changes what may have been waited for.
-    fn change_kept(&self, change: impl FnOnce(&mut Kept)) {
+    fn change_kept(&self, change: impl FnOnce(&mut Buffer)) {
         let mut state = self.lock();
         state.all.kept.as_mut().map(change);
         let wakers = std::mem::take(&mut state.senders);
@@ -117,8 +100,11 @@ impl Fanout {
     }
 
     /// What is in memory of what was sent; `None` where nothing is kept.
-    pub(in super::super) fn kept(&self) -> Option<metrics::Kept> {
-        self.lock().all.kept.as_ref().map(Kept::size)
+    pub(in super::super) fn kept(&self) -> Option<Kept> {
+        self.lock().all.kept.as_ref().map(|kept| Kept {
+            messages: kept.messages(),
+            bytes: kept.bytes(),
+        })
     }
 
     /// Adds a subscription that begins in the past, as far as that is kept. Gives the sequence number of its first message; `None`
@@ -140,14 +126,14 @@ impl Fanout {
         criteria: Option<&Criteria>,
         first: impl FnOnce(u64) -> u64,
     ) -> Option<u64> {
-        self.subscribe_at(id, criteria, |kept, end| first(kept.base + end))
+        self.subscribe_at(id, criteria, |kept, end| first(kept.base() + end))
     }
 
     fn subscribe_at(
         &self,
         id: SubscriptionId,
         criteria: Option<&Criteria>,
-        first: impl FnOnce(&Kept, u64) -> u64,
+        first: impl FnOnce(&Buffer, u64) -> u64,
     ) -> Option<u64> {
         let mut state = self.lock();
         let end = state.next;
@@ -155,8 +141,7 @@ impl Fanout {
         let next = first(state.all.kept.as_ref()?, end);
         let reader = Reader {
             criteria: criteria.cloned().map(Arc::new),
-            next,
-            until: None,
+            cursor: Cursor::new(next),
         };
         state.readers.insert(id, reader);
         Some(next)
@@ -165,23 +150,25 @@ impl Fanout {
     /// A subscription has had what is on disk up to this offset.
     pub(in super::super) fn read_up_to(&self, id: SubscriptionId, offset: u64) {
         if let Some(reader) = self.lock().readers.get_mut(&id) {
-            reader.next = offset;
+            reader.cursor.seek(offset);
         }
     }
 
     /// Takes its place in the queue from a subscription. It is sent what was kept, until it has caught up.
     pub(in super::super) fn go_back(&self, id: SubscriptionId) {
         let mut state = self.lock();
-        let base = state.all.kept.as_ref().map_or(0, |kept| kept.base);
+        let base = state.all.kept.as_ref().map_or(0, Buffer::base);
         let end = base + state.next;
         let Some((send_queue, cursor, undelivered)) = state.parts(id) else {
             return;
         };
-        let reader = Reader {
+        let mut reader = Reader {
             criteria: cursor.criteria.clone(),
-            next: base + send_queue.due(cursor),
-            until: cursor.until.map(|_| end),
+            cursor: Cursor::new(base + send_queue.due(cursor)),
         };
+        if cursor.until.is_some() {
+            reader.cursor.finish(end);
+        }
         // It may have taken all since it was looked at, and wait.
         let writer = send_queue.idle.remove(&id);
         send_queue.unsubscribe(cursor, undelivered);
@@ -203,29 +190,23 @@ impl State {
         frames: &mut Vec<Bytes>,
     ) -> Option<Taken> {
         let reader = self.readers.get_mut(&id)?;
-        let kept = self.all.kept.as_ref()?;
-        if reader.until.is_some_and(|until| reader.next >= until) {
-            return Some(Taken::End);
-        }
-        if kept.has_stored(reader.next) {
-            return Some(Taken::Stored(reader.next));
-        }
-        let base = kept.base;
-        let from = reader.next.saturating_sub(base);
-        let (messages, next, has_more) = self.all.read_kept(from, limit, frames);
-        reader.next = base + next;
-        if reader.until.is_some() && messages == 0 && !has_more {
-            return Some(Taken::End);
-        }
-        let mut live = None;
-        let kept = self.all.kept.as_ref()?;
-        let has_more = has_more && !mutant!(kept, PlaceBeforeCaughtUp);
-        if !has_more && reader.until.is_none() {
-            // Safety: under the lock that it has read under, so that no message can come between.
-            let criteria = reader.criteria.take();
-            self.readers.remove(&id);
-            live = Some(self.subscribe(id, criteria));
-        }
+        let from = match reader.cursor.source(self.all.kept.as_ref()?) {
+            Source::End => return Some(Taken::End),
+            Source::Disk(offset) => return Some(Taken::Stored(offset)),
+            Source::Memory(from) => from,
+        };
+        let (messages, next) = self.all.read_kept(from, limit, frames);
+        let live = match (reader.cursor).advance(self.all.kept.as_ref()?, messages, next) {
+            CatchUp::End => return Some(Taken::End),
+            CatchUp::Behind => None,
+            CatchUp::Live => {
+                // Safety: the lock is still held, so no message can be sent between the last read
+                // and joining the queue.
+                let criteria = reader.criteria.take();
+                self.readers.remove(&id);
+                Some(self.subscribe(id, criteria))
+            }
+        };
         Some(Taken::Kept {
             from,
             messages,

@@ -7,16 +7,13 @@ use std::task::Waker;
 use bytes::{Bytes, BytesMut};
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
+use smalti_messaging::streams::history::{BLOCK_LEN, Buffer, RetainedSegment, SEGMENT_SPAN};
 use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::segment::{Header, SEGMENT_LEN, Segment, SegmentWriter};
+use smalti_messaging::streams::segment::{Header, Segment, SegmentWriter};
 
 use super::super::capacity::SHORT;
-use super::kept::{Kept, KeptSegment, SPAN};
 use super::undelivered::Undelivered;
 use super::{Cursor, PushError};
-
-/// Segments are cut from blocks of this many bytes, so that short ones do not take a block each.
-pub(super) const BLOCK_LEN: usize = 4 * SEGMENT_LEN;
 
 /// Full blocks that are kept to be used again: as many as the queue and the transport hold by default.
 const USED_MAX: usize = 10;
@@ -50,7 +47,7 @@ pub(super) struct SendQueue {
     /// Writers that have nothing else to send.
     pub(super) idle: BTreeMap<SubscriptionId, Waker>,
     /// Its segments, also those that every subscription has taken.
-    pub(super) kept: Option<Kept>,
+    pub(super) kept: Option<Buffer>,
 }
 
 struct Sealed {
@@ -126,7 +123,7 @@ impl SendQueue {
 
     pub(super) fn bytes(&self) -> usize {
         let open = self.awaited().map_or(0, SegmentWriter::len);
-        let behind = self.kept.as_ref().map_or(0, Kept::behind);
+        let behind = self.kept.as_ref().map_or(0, Buffer::backlog_max);
         self.sealed_bytes + open + behind as usize
     }
 
@@ -203,7 +200,7 @@ impl SendQueue {
         self.drop_if_cut();
         if self.takers == 0
             && let Some(open) = &self.open
-            && at().since(open.at()) >= SPAN
+            && at().since(open.at()) >= SEGMENT_SPAN
         {
             // No writer asks for it, so that it could stay open for as long as it is not full.
             self.seal();
@@ -289,7 +286,7 @@ impl SendQueue {
     fn push_sealed(&mut self, count: u32, tail: Option<Bytes>) {
         let head = self.block.split().freeze();
         if let Some(kept) = &mut self.kept {
-            kept.push(KeptSegment {
+            kept.push(RetainedSegment {
                 first: self.covered - u64::from(count),
                 count,
                 head: head.clone(),
@@ -362,16 +359,15 @@ impl SendQueue {
         due.map_or(self.covered, |due| Header::of(&due.head).first)
     }
 
-    /// Gives what was kept from the message `next` on, until it is more than `limit` bytes: the number of messages, the message that comes
-    /// after them, and whether there is more.
+    /// Reads the history like [`Buffer::read`], including the open segment.
     pub(super) fn read_kept(
         &mut self,
         next: u64,
         limit: usize,
         frames: &mut Vec<Bytes>,
-    ) -> (u64, u64, bool) {
+    ) -> (u64, u64) {
         let (mut messages, mut after) = (0, next);
-        // What is open can be read once it is sealed.
+        // The open segment can be read only after it has been sealed.
         for _ in 0..2 {
             let Some(kept) = &self.kept else {
                 break;
@@ -379,11 +375,11 @@ impl SendQueue {
             let read = kept.read(after, limit, frames);
             (messages, after) = (messages + read.0, read.1);
             if kept.has_more(after) {
-                return (messages, after, true);
+                break;
             }
             self.seal();
         }
-        (messages, after, false)
+        (messages, after)
     }
 
     /// Which of the sealed segments a subscription is still to take.

@@ -1,0 +1,425 @@
+//! The in-memory part of a history.
+//!
+//! The buffer retains the same segments that live consumers receive, so retaining a message needs
+//! no copy. A consumer that reads from the buffer has no slot in the producer's queue and cannot
+//! cause backpressure.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::FRAME_HEADER_LEN;
+
+use super::History;
+use crate::streams::segment::{Header, SEGMENT_LEN, cut, join};
+use crate::streams::{Beginning, ProducerInstance};
+
+/// The size in bytes of the memory blocks into which a producer writes its segments.
+pub const BLOCK_LEN: usize = 4 * SEGMENT_LEN;
+/// The maximum time between the first and the last message of a retained segment. The age limit
+/// applies to whole segments, so this is its precision.
+pub const SEGMENT_SPAN: Duration = Duration::from_millis(100);
+/// The number of bytes that a producer retains regardless of its limits, so that a consumer that
+/// has almost caught up misses nothing.
+pub const RETAINED_MIN: u64 = 1_024 * 1_024;
+/// The maximum length in bytes of a segment that is merged with its neighbours.
+const SHORT_LEN: usize = 1_024;
+/// The maximum number of segments that are merged into one.
+const MERGED_MAX: usize = 32;
+/// The approximate memory overhead of a segment in bytes.
+const SEGMENT_OVERHEAD: u64 = 128;
+
+/// The segments that a producer retains in memory, oldest first.
+#[derive(Debug)]
+pub struct Buffer {
+    limits: History,
+    /// The number of bytes that are retained regardless of `limits`.
+    retained_min: u64,
+    segments: VecDeque<RetainedSegment>,
+    /// The block of an evicted segment. Reusing it is faster than allocating a new block.
+    free: Option<BytesMut>,
+    /// The number of short segments at the end that can still be merged.
+    short: usize,
+    messages: u64,
+    bytes: u64,
+    /// The offset of this run's first message, which is zero unless the history is durable.
+    base: u64,
+    /// The progress of each [`Follower`], indexed by its discriminant.
+    followers: [Option<FollowerProgress>; 2],
+    /// The largest backlog of any follower. It is cached because every send reads it.
+    backlog_max: u64,
+    /// The deliberate bug to enable.
+    #[cfg(feature = "testing")]
+    pub mutant: Option<smalti_base::Mutant>,
+}
+
+/// A task that must process every message before the buffer may evict it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Follower {
+    /// Writes messages to disk.
+    Disk,
+    /// Folds messages into a state.
+    Fold,
+}
+
+#[derive(Debug, Default)]
+struct FollowerProgress {
+    /// The sequence number of the first unprocessed message.
+    next: u64,
+    /// The size of the unprocessed segments in bytes.
+    backlog: u64,
+}
+
+/// A sealed segment that no criteria have filtered.
+#[derive(Debug)]
+pub struct RetainedSegment {
+    /// The sequence number of the first message.
+    pub first: u64,
+    /// The number of messages.
+    pub count: u32,
+    /// The frame, without the bytes in `tail`.
+    pub head: Bytes,
+    /// The last message, if it was too long to be copied into `head`.
+    pub tail: Option<Bytes>,
+}
+
+impl RetainedSegment {
+    fn end(&self) -> u64 {
+        self.first + u64::from(self.count)
+    }
+
+    fn len(&self) -> usize {
+        self.head.len() + self.tail.as_ref().map_or(0, Bytes::len)
+    }
+
+    fn cost(&self) -> u64 {
+        self.len() as u64 + SEGMENT_OVERHEAD
+    }
+
+    /// Returns the producer's wall-clock time when it opened the segment.
+    fn at(&self) -> WallTime {
+        Header::of(&self.head).at
+    }
+
+    /// Returns a frame with the messages from sequence number `next` on.
+    fn suffix(&self, next: u64) -> Option<Bytes> {
+        let mut frame = self.head.slice(FRAME_HEADER_LEN..);
+        if let Some(tail) = &self.tail {
+            frame = [&frame[..], &tail[..]].concat().into();
+        }
+        cut(frame, next..self.end())
+    }
+
+    /// Returns the block that contains the segment, if no other part of the block is in use.
+    fn into_block(self) -> Option<BytesMut> {
+        let mut block = self.head.try_into_mut().ok()?;
+        block.clear();
+        block.try_reclaim(BLOCK_LEN).then_some(block)
+    }
+}
+
+impl Beginning {
+    /// Adapts the request to an in-memory history, which contains only the run `instance`.
+    ///
+    /// A position in another run becomes [`Oldest`](Self::Oldest), because the consumer has not
+    /// received any message of this run.
+    #[must_use]
+    pub fn within_run(self, instance: ProducerInstance) -> Self {
+        match self {
+            Self::At(place) if place.instance != instance => Self::Oldest,
+            beginning => beginning,
+        }
+    }
+}
+
+impl Buffer {
+    /// Creates an empty buffer that retains at least `retained_min` bytes regardless of `limits`.
+    #[must_use]
+    pub const fn new(limits: History, retained_min: u64) -> Self {
+        Self {
+            limits,
+            retained_min,
+            segments: VecDeque::new(),
+            free: None,
+            short: 0,
+            messages: 0,
+            bytes: 0,
+            base: 0,
+            followers: [None, None],
+            backlog_max: 0,
+            #[cfg(feature = "testing")]
+            mutant: None,
+        }
+    }
+
+    /// Registers `follower`. Call this before the first segment is pushed.
+    pub fn add_follower(&mut self, follower: Follower) {
+        self.followers[follower as usize] = Some(FollowerProgress::default());
+    }
+
+    /// Stops retaining messages for `follower`.
+    pub fn remove_follower(&mut self, follower: Follower) {
+        self.followers[follower as usize] = None;
+        self.update_backlog();
+    }
+
+    /// Returns the number of retained messages.
+    #[must_use]
+    pub const fn messages(&self) -> u64 {
+        self.messages
+    }
+
+    /// Returns the approximate memory use in bytes.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the offset of this run's first message.
+    #[must_use]
+    pub const fn base(&self) -> u64 {
+        self.base
+    }
+
+    /// Sets the offset of this run's first message, and returns by how much it has grown.
+    pub const fn set_base(&mut self, base: u64) -> u64 {
+        base - std::mem::replace(&mut self.base, base)
+    }
+
+    /// Appends a segment and evicts the segments that exceed the limits.
+    pub fn push(&mut self, segment: RetainedSegment) {
+        let now = segment.at();
+        self.messages += u64::from(segment.count);
+        self.bytes += segment.cost();
+        for follower in self.followers.iter_mut().flatten() {
+            follower.backlog += segment.cost();
+        }
+        self.segments.push_back(segment);
+        self.merge_short();
+        self.evict(now);
+        self.update_backlog();
+    }
+
+    /// Merges consecutive short segments, whose overhead would otherwise dominate the memory use
+    /// of a slow producer. A message is copied at most once.
+    fn merge_short(&mut self) {
+        let Some(last) = self.segments.len().checked_sub(1) else {
+            return;
+        };
+        let new = &self.segments[last];
+        let is_short = new.head.len() <= SHORT_LEN && new.tail.is_none();
+        let short = last - self.short..last;
+        let continues = is_short
+            && (self.segments.range(short.clone()).next()).is_some_and(|first| {
+                self.segments[last - 1].end() == new.first
+                    && new.at().since(first.at()) < SEGMENT_SPAN
+            });
+        if !continues {
+            self.merge(short);
+            self.short = usize::from(is_short);
+        } else if self.short + 1 < MERGED_MAX {
+            self.short += 1;
+        } else {
+            self.merge(short.start..last + 1);
+            self.short = 0;
+        }
+    }
+
+    /// Replaces the segments in `range`, which have no gaps between them, with one segment.
+    fn merge(&mut self, range: Range<usize>) {
+        if range.len() < 2 {
+            return;
+        }
+        let segments = || self.segments.range(range.clone());
+        let before: u64 = segments().map(RetainedSegment::cost).sum();
+        let merged = RetainedSegment {
+            first: self.segments[range.start].first,
+            count: segments().map(|segment| segment.count).sum(),
+            head: join(segments().map(|segment| &segment.head[..])),
+            tail: None,
+        };
+        let saved = before - merged.cost();
+        self.bytes -= saved;
+        for follower in self.followers.iter_mut().flatten() {
+            follower.backlog -= saved;
+        }
+        self.segments.drain(range.start + 1..range.end);
+        self.segments[range.start] = merged;
+    }
+
+    /// Takes a reusable block with a capacity of at least `len` bytes, if there is one.
+    pub fn free_block(&mut self, len: usize) -> Option<BytesMut> {
+        self.free.take().filter(|block| block.capacity() >= len)
+    }
+
+    /// Evicts the segments that every follower has processed and that are durable or exceed the
+    /// limits.
+    fn evict(&mut self, now: WallTime) {
+        while let Some(front) = self.segments.front()
+            && self.bytes - front.cost() >= self.retained_min
+            && (self.followers.iter().flatten()).all(|follower| front.end() <= follower.next)
+            && (self.is_durable() || !self.is_within(front, self.messages, self.bytes, now))
+        {
+            self.messages -= u64::from(front.count);
+            self.bytes -= front.cost();
+            let evicted = self.segments.pop_front();
+            self.free = (evicted.and_then(RetainedSegment::into_block)).or(self.free.take());
+        }
+        self.short = self.short.min(self.segments.len());
+    }
+
+    /// Returns whether `segment` is within the limits. `messages` and `bytes` are the totals of the
+    /// segment and all later segments.
+    fn is_within(
+        &self,
+        segment: &RetainedSegment,
+        messages: u64,
+        bytes: u64,
+        now: WallTime,
+    ) -> bool {
+        let is_last = bytes == segment.cost();
+        messages - u64::from(segment.count) < self.limits.messages
+            && (bytes <= self.limits.bytes || is_last)
+            && now.since(segment.at()) <= self.limits.age
+    }
+
+    /// Returns the first sequence number of the oldest segment that is within the limits.
+    fn oldest(&self, now: WallTime) -> Option<u64> {
+        let (mut messages, mut bytes) = (self.messages, self.bytes);
+        let oldest = self.segments.iter().find(|segment| {
+            let is_within = self.is_within(segment, messages, bytes, now);
+            messages -= u64::from(segment.count);
+            bytes -= segment.cost();
+            is_within
+        });
+        oldest.map(|segment| segment.first)
+    }
+
+    /// Returns the sequence number at which a subscription with `beginning` starts. `next` is the
+    /// sequence number of the next message that the producer will send.
+    #[must_use]
+    pub fn first(&self, beginning: &Beginning, next: u64, now: WallTime) -> u64 {
+        // The oldest segment may contain more messages than the limit allows.
+        let last = |messages: u64| {
+            let first = next.saturating_sub(messages.min(self.limits.messages));
+            first.max(self.oldest(now).unwrap_or(next))
+        };
+        match *beginning {
+            Beginning::Now | Beginning::State(_) => next,
+            Beginning::Last(messages) => last(messages),
+            Beginning::Oldest => last(u64::MAX),
+            // The limits do not apply to a resuming consumer, so that its gap is minimal.
+            Beginning::At(place) => {
+                let oldest = self.segments.front().map_or(next, |front| front.first);
+                place.next.clamp(oldest, next)
+            }
+        }
+    }
+
+    /// Returns the segments that contain sequence number `next` or later ones.
+    fn segments_from(&self, next: u64) -> impl Iterator<Item = &RetainedSegment> {
+        let first = self.segments.partition_point(|it| it.end() <= next);
+        self.segments.range(first..)
+    }
+
+    /// Appends the messages from sequence number `next` on to `frames`, and stops after the segment
+    /// that reaches `limit` bytes. Returns the number of messages and the next sequence number.
+    pub fn read(&self, next: u64, limit: usize, frames: &mut Vec<Bytes>) -> (u64, u64) {
+        let (mut messages, mut after, mut len) = (0, next, 0);
+        for segment in self.segments_from(next) {
+            if len >= limit {
+                break;
+            }
+            if segment.first < next {
+                frames.extend(segment.suffix(next));
+                messages += segment.end() - next;
+            } else {
+                frames.push(segment.head.clone());
+                frames.extend(segment.tail.clone());
+                messages += u64::from(segment.count);
+            }
+            len += segment.len();
+            after = segment.end();
+        }
+        (messages, after)
+    }
+
+    const fn is_durable(&self) -> bool {
+        self.followers[Follower::Disk as usize].is_some()
+    }
+
+    /// Returns the number of bytes that `follower` has not processed, if it is registered.
+    #[must_use]
+    pub fn backlog(&self, follower: Follower) -> Option<u64> {
+        Some(self.followers[follower as usize].as_ref()?.backlog)
+    }
+
+    /// Returns the number of bytes that the slowest follower has not processed.
+    #[must_use]
+    pub const fn backlog_max(&self) -> u64 {
+        self.backlog_max
+    }
+
+    fn update_backlog(&mut self) {
+        let backlogs = self.followers.iter().flatten().map(|it| it.backlog);
+        self.backlog_max = backlogs.max().unwrap_or(0);
+    }
+
+    /// Returns about `limit` bytes of the segments that `follower` has not processed, and the
+    /// sequence number after them. Each segment consists of one or two chunks. Returns `None` if
+    /// the follower is not registered.
+    pub fn unprocessed(
+        &mut self,
+        follower: Follower,
+        limit: usize,
+    ) -> Option<(Vec<Vec<Bytes>>, u64)> {
+        let (mut segments, mut len) = (Vec::new(), 0);
+        let mut end = self.followers[follower as usize].as_ref()?.next;
+        for segment in self.segments_from(end) {
+            if len >= limit {
+                break;
+            }
+            let chunks = std::iter::once(&segment.head).chain(&segment.tail);
+            segments.push(chunks.cloned().collect());
+            len += segment.len();
+            end = segment.end();
+        }
+        // A later merge must not span `end`, or the follower would process messages twice.
+        self.short = 0;
+        Some((segments, end))
+    }
+
+    /// Records that `follower` has processed all messages before sequence number `end`.
+    pub fn processed(&mut self, follower: Follower, end: u64) {
+        let backlog = self.segments_from(end).map(RetainedSegment::cost).sum();
+        let Some(progress) = &mut self.followers[follower as usize] else {
+            return;
+        };
+        *progress = FollowerProgress { next: end, backlog };
+        self.update_backlog();
+        // The time is unknown here, so the age limit applies at the next push.
+        self.evict(WallTime::default());
+    }
+
+    /// Returns whether no message from sequence number `next` on has been evicted.
+    #[must_use]
+    pub fn has_from(&self, next: u64) -> bool {
+        (self.segments.front()).is_none_or(|front| front.first <= next)
+    }
+
+    /// Returns whether the buffer contains sequence number `next` or a later one.
+    #[must_use]
+    pub fn has_more(&self, next: u64) -> bool {
+        self.segments.back().is_some_and(|last| last.end() > next)
+    }
+
+    /// Returns whether the message at `offset` can be read only from disk.
+    pub(super) fn is_only_on_disk(&self, offset: u64) -> bool {
+        let Some(disk) = &self.followers[Follower::Disk as usize] else {
+            return false;
+        };
+        let oldest = self.segments.front().map_or(disk.next, |front| front.first);
+        offset < self.base + oldest
+    }
+}

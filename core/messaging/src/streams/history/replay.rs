@@ -1,0 +1,222 @@
+//! Converts retained messages into the frames that one consumer receives.
+
+use bytes::{Bytes, BytesMut};
+use smalti_base::schema::Schema;
+
+use super::{Found, MessageType, Origin, Run};
+use crate::streams::segment::{DatumTooLarge, SegmentWriter, marker, segments};
+use crate::streams::{Criteria, Marker, Place, ProducerInstance};
+
+/// Evaluates criteria on an encoded message. The schema is passed if the message has another type
+/// than the producer's current one.
+pub type Selects = fn(&Criteria, Bytes, Option<&Schema>) -> bool;
+
+/// The replay of a history to one consumer.
+///
+/// A replay applies the consumer's criteria, and inserts the markers that announce another run,
+/// filtered messages and the end of the history.
+#[derive(Debug)]
+pub struct Replay {
+    /// The run whose messages the consumer expects, or `None` if a marker must come first.
+    announced: Option<ProducerInstance>,
+    /// The producer's current message type.
+    message_type: MessageType,
+    /// The number of lost messages that the next run marker reports.
+    skipped: u64,
+    filter: Option<Filter>,
+}
+
+/// The progress of evaluating a consumer's criteria.
+#[derive(Debug)]
+struct Filter {
+    criteria: Criteria,
+    selects: Selects,
+    /// The schema of the run, if it differs from the producer's current schema.
+    writer: Option<Schema>,
+    /// The sequence number before which the consumer knows the outcome of every message.
+    reported: u64,
+    /// The sequence number of the next message to evaluate.
+    next: u64,
+}
+
+impl Replay {
+    /// Creates the replay for a subscription that starts at `origin`. `current` and `message_type`
+    /// describe the producer's current run.
+    #[must_use]
+    pub fn new(
+        origin: Origin,
+        current: ProducerInstance,
+        message_type: MessageType,
+        criteria: Option<Criteria>,
+        selects: Selects,
+    ) -> Self {
+        // Only a run marker can carry an earlier run's schema or the number of missing messages.
+        let needs_marker = origin.place.instance != current || origin.missing > 0;
+        Self {
+            announced: (!needs_marker).then_some(current),
+            message_type,
+            skipped: origin.missing,
+            filter: criteria.map(|criteria| Filter {
+                criteria,
+                selects,
+                writer: None,
+                reported: 0,
+                next: 0,
+            }),
+        }
+    }
+
+    /// Appends the frames for the result of reading the files at `offset`. Returns the number of
+    /// messages for the consumer and the next offset to read.
+    pub fn push_stored(
+        &mut self,
+        offset: u64,
+        found: Found,
+        frames: &mut Vec<Bytes>,
+    ) -> (u64, u64) {
+        let mut batch = match found {
+            Found::Messages(batch) => batch,
+            Found::Nothing(until) => {
+                self.skipped += until - offset;
+                return (0, until);
+            }
+        };
+        let stored = &batch.run.message_type;
+        if stored.schema != self.message_type.schema && stored.description.is_none() {
+            tracing::warn!("skipping retained messages whose type has no schema description");
+            self.skipped += batch.next - offset;
+            return (0, batch.next);
+        }
+        let sequence = batch.first - batch.run.first;
+        self.enter(&batch.run, sequence, batch.first - offset, frames);
+        self.skipped = 0;
+        let messages = self.filter(sequence, None, batch.messages, &mut batch.frames);
+        frames.append(&mut batch.frames);
+        (messages, batch.next)
+    }
+
+    /// Converts `frames`, which hold `messages` messages that were read from memory at sequence
+    /// number `from`. Returns the number of messages for the consumer.
+    ///
+    /// `run` is the current run if the history is durable. `live` is the next sequence number if
+    /// the subscription has joined the live queue.
+    pub fn convert_buffered(
+        &mut self,
+        run: Option<&Run>,
+        from: u64,
+        live: Option<u64>,
+        messages: u64,
+        frames: &mut Vec<Bytes>,
+    ) -> u64 {
+        let mut read = std::mem::take(frames);
+        if let Some(run) = run {
+            self.enter(run, from, 0, frames);
+        }
+        let messages = self.filter(from, live, messages, &mut read);
+        frames.append(&mut read);
+        messages
+    }
+
+    /// Announces `run` at sequence number `next`, unless the consumer already expects that run.
+    fn enter(&mut self, run: &Run, next: u64, missing: u64, frames: &mut Vec<Bytes>) {
+        if self.announced == Some(run.instance) {
+            return;
+        }
+        if let Some(filter) = &mut self.filter {
+            let mut out = BytesMut::new();
+            filter.report_filtered(&mut out);
+            frames.extend((!out.is_empty()).then(|| out.freeze()));
+            (filter.reported, filter.next) = (next, next);
+            filter.writer = (run.message_type.description.as_ref())
+                .filter(|_| run.message_type.schema != self.message_type.schema)
+                .and_then(|bytes| Schema::from_bytes(bytes).ok());
+        }
+        let instance = run.instance;
+        self.announced = Some(instance);
+        let entered = Marker::Life {
+            place: Place { instance, next },
+            missing: missing + std::mem::take(&mut self.skipped),
+            schema: run.message_type.schema,
+            description: run.message_type.description.clone(),
+        };
+        frames.push(marker(next, &entered));
+    }
+
+    /// Applies the criteria to `frames` in place, and marks the end of the history if `live` is
+    /// set. Returns the number of remaining messages.
+    fn filter(
+        &mut self,
+        from: u64,
+        live: Option<u64>,
+        messages: u64,
+        frames: &mut Vec<Bytes>,
+    ) -> u64 {
+        let Some(filter) = &mut self.filter else {
+            frames.extend(live.map(|end| marker(end, &Marker::Until { end, is_live: true })));
+            return messages;
+        };
+        if filter.next != from {
+            // This is the first batch, or the live queue has delivered the messages in between.
+            (filter.reported, filter.next) = (from, from);
+        }
+        let mut out = BytesMut::new();
+        let messages = filter.select(frames, &mut out);
+        if let Some(end) = live {
+            filter.skip_to(end, &mut out);
+            filter.report(true, &mut out);
+        }
+        frames.extend((!out.is_empty()).then(|| out.freeze()));
+        messages
+    }
+}
+
+impl Filter {
+    /// Drains `frames`, writes the matching messages to `out`, and returns their number.
+    fn select(&mut self, frames: &mut Vec<Bytes>, out: &mut BytesMut) -> u64 {
+        let mut messages = 0;
+        for mut segment in segments(frames.drain(..)) {
+            self.skip_to(segment.first(), out);
+            let mut writer = SegmentWriter::begin_selected(out, self.reported, segment.at());
+            self.next = segment.end();
+            while let Some((sequence, message)) = segment.take() {
+                if (self.selects)(&self.criteria, message.clone(), self.writer.as_ref()) {
+                    let pushed: Result<(), DatumTooLarge> = writer.push_at(out, sequence, |out| {
+                        out.extend_from_slice(&message);
+                        Ok(())
+                    });
+                    debug_assert!(pushed.is_ok(), "the message came from a segment");
+                }
+            }
+            if writer.is_empty() {
+                writer.abandon(out);
+            } else {
+                messages += u64::from(writer.count());
+                self.reported = writer.next();
+                writer.seal(out);
+            }
+        }
+        messages
+    }
+
+    /// Skips the evicted messages before sequence number `first`. Filtered messages are reported
+    /// first, so that the consumer counts only the evicted messages as missing.
+    fn skip_to(&mut self, first: u64, out: &mut BytesMut) {
+        if first > self.next {
+            self.report_filtered(out);
+            (self.reported, self.next) = (first, first);
+        }
+    }
+
+    /// Reports the messages that were filtered out since the last matching message, if any.
+    fn report_filtered(&mut self, out: &mut BytesMut) {
+        if self.reported < self.next {
+            self.report(false, out);
+        }
+    }
+
+    fn report(&mut self, is_live: bool, out: &mut BytesMut) {
+        let end = self.next;
+        out.extend_from_slice(&marker(self.reported, &Marker::Until { end, is_live }));
+        self.reported = end;
+    }
+}

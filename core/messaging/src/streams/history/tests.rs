@@ -1,0 +1,418 @@
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use smalti_base::id::Digest;
+use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::FrameBuffer;
+
+use super::*;
+use crate::streams::segment::{
+    DatumTooLarge, FRAME_LEN_MAX, Progress, Segment, SegmentWriter, parse_marker,
+};
+use crate::streams::{Criteria, Marker, ProducerInstance};
+
+const fn instance(run: u8) -> ProducerInstance {
+    ProducerInstance::from_bytes([run; 32])
+}
+
+const fn place(run: u8, next: u64) -> Place {
+    let instance = instance(run);
+    Place { instance, next }
+}
+
+fn at(seconds: u64) -> WallTime {
+    WallTime::default() + Duration::from_secs(seconds)
+}
+
+fn message_type(id: u8) -> MessageType {
+    MessageType {
+        schema: Digest::from_bytes([id; 32]),
+        description: None,
+    }
+}
+
+/// Returns a segment in which each message is one byte: its sequence number.
+fn frame(sequences: Range<u64>, now: WallTime) -> Bytes {
+    let mut out = BytesMut::new();
+    let mut writer = SegmentWriter::begin(&mut out, sequences.start, now);
+    for sequence in sequences {
+        let pushed: Result<(), DatumTooLarge> = writer.push(&mut out, |out| {
+            out.extend_from_slice(&[sequence as u8]);
+            Ok(())
+        });
+        pushed.unwrap();
+    }
+    writer.seal(&mut out);
+    out.freeze()
+}
+
+/// Pushes segment `n`, which has ten messages and is sent at second `n`, for each `n` in `numbers`.
+fn fill(buffer: &mut Buffer, numbers: Range<u64>) {
+    for n in numbers {
+        buffer.push(RetainedSegment {
+            first: n * 10,
+            count: 10,
+            head: frame(n * 10..n * 10 + 10, at(n)),
+            tail: None,
+        });
+    }
+}
+
+/// An event as a consumer observes it.
+#[derive(Debug, PartialEq, Eq)]
+enum Observed {
+    Messages(Vec<u64>),
+    Missing(u64),
+    Run(Place),
+    Live,
+}
+
+/// Decodes `frames` like a consumer that expects sequence number `next`.
+fn observe(frames: Vec<Bytes>, next: u64, has_criteria: bool) -> Vec<Observed> {
+    let (mut buffer, mut progress) = (FrameBuffer::new(FRAME_LEN_MAX), Progress::new(next));
+    frames.into_iter().for_each(|frame| buffer.push(frame));
+    let mut observed = Vec::new();
+    while let Some(frame) = buffer.next_frame().unwrap() {
+        let (missing, item) = match parse_marker(&frame).unwrap() {
+            Some((first, Marker::Until { end, is_live })) => (
+                progress.pass_over(first, end).unwrap(),
+                is_live.then_some(Observed::Live),
+            ),
+            Some((_, Marker::Life { place, missing, .. })) => {
+                progress = Progress::new(place.next);
+                (missing, Some(Observed::Run(place)))
+            }
+            Some((_, Marker::State { .. })) => panic!("a replay contains no state"),
+            None => {
+                let mut segment = match has_criteria {
+                    true => Segment::parse_selected(frame).unwrap(),
+                    false => Segment::parse(frame).unwrap(),
+                };
+                let missing = progress.advance_over(&segment).unwrap();
+                let messages = std::iter::from_fn(|| segment.take()).map(|(n, _)| n);
+                (missing, Some(Observed::Messages(messages.collect())))
+            }
+        };
+        observed.extend((missing > 0).then_some(Observed::Missing(missing)));
+        observed.extend(item);
+    }
+    observed
+}
+
+fn messages(sequences: impl IntoIterator<Item = u64>) -> Observed {
+    Observed::Messages(sequences.into_iter().collect())
+}
+
+/// Creates a replay in run `current`. With criteria, it selects the multiples of seven.
+fn replay(origin: impl Into<Origin>, current: u8, has_criteria: bool) -> Replay {
+    Replay::new(
+        origin.into(),
+        instance(current),
+        message_type(0),
+        has_criteria.then(|| Criteria::field("").is(0_u64)),
+        |_, message, _| message[0] % 7 == 0,
+    )
+}
+
+#[test]
+fn the_limits_apply_to_new_consumers_but_not_to_resuming_ones() {
+    let limits = History::last(25).within(Duration::from_secs(10));
+    let mut buffer = Buffer::new(limits, RETAINED_MIN);
+    fill(&mut buffer, 0..10);
+    for (beginning, now, first) in [
+        (Beginning::Now, 9, 100),
+        (Beginning::Last(5), 9, 95),
+        (Beginning::Last(50), 9, 75),
+        (Beginning::Oldest, 9, 75),
+        (Beginning::Oldest, 19, 90),
+        (Beginning::Oldest, 20, 100),
+        (Beginning::At(place(0, 3)), 20, 3),
+        (Beginning::At(place(0, 500)), 9, 100),
+        (Beginning::At(place(1, 3)), 9, 75),
+    ] {
+        let adapted = beginning.within_run(instance(0));
+        assert_eq!(buffer.first(&adapted, 100, at(now)), first, "{beginning:?}");
+    }
+}
+
+#[test]
+fn messages_are_not_evicted_before_every_follower_has_processed_them() {
+    let mut buffer = Buffer::new(History::last(10), 0);
+    buffer.add_follower(Follower::Fold);
+    fill(&mut buffer, 0..5);
+    assert_eq!(
+        (buffer.messages(), buffer.backlog_max()),
+        (50, buffer.bytes())
+    );
+    let (segments, end) = buffer.unprocessed(Follower::Fold, 1).unwrap();
+    assert_eq!((segments.len(), end), (1, 10));
+    buffer.processed(Follower::Fold, end);
+    assert!(!buffer.has_from(9) && buffer.has_from(10));
+    buffer.remove_follower(Follower::Fold);
+    fill(&mut buffer, 5..6);
+    assert_eq!((buffer.messages(), buffer.backlog_max()), (10, 0));
+}
+
+/// Reads one segment from memory.
+fn read_one(cursor: &mut Cursor, buffer: &Buffer, frames: &mut Vec<Bytes>) -> CatchUp {
+    let Source::Memory(from) = cursor.source(buffer) else {
+        panic!("{cursor:?} does not read from memory");
+    };
+    let (messages, next) = buffer.read(from, 1, frames);
+    cursor.advance(buffer, messages, next)
+}
+
+fn a_late_consumer_reads_the_whole_history(mut buffer: Buffer) {
+    fill(&mut buffer, 0..3);
+    let (mut cursor, mut frames) = (Cursor::new(5), Vec::new());
+    while read_one(&mut cursor, &buffer, &mut frames) == CatchUp::Behind {}
+    assert_eq!(
+        observe(frames, 5, false),
+        [messages(5..10), messages(10..20), messages(20..30)]
+    );
+}
+
+#[test]
+fn a_late_consumer_joins_the_live_queue_after_the_last_retained_message() {
+    a_late_consumer_reads_the_whole_history(Buffer::new(History::last(100), 0));
+}
+
+#[cfg(feature = "testing")]
+#[test]
+fn deliberate_bugs_are_noticed() {
+    use smalti_base::Mutant;
+    let noticed_by: [(Mutant, fn(Buffer)); 1] = [(
+        Mutant::PlaceBeforeCaughtUp,
+        a_late_consumer_reads_the_whole_history,
+    )];
+    smalti_base::assert_noticed(&noticed_by, |mutant| {
+        let mut buffer = Buffer::new(History::last(100), 0);
+        buffer.mutant = Some(mutant);
+        buffer
+    });
+}
+
+#[test]
+fn a_leaving_consumer_ends_instead_of_joining_the_live_queue() {
+    let mut buffer = Buffer::new(History::last(100), 0);
+    fill(&mut buffer, 0..1);
+    let mut cursor = Cursor::new(0);
+    cursor.finish(10);
+    let status = read_one(&mut cursor, &buffer, &mut Vec::new());
+    assert_eq!(status, CatchUp::Behind);
+    fill(&mut buffer, 1..2);
+    assert_eq!(cursor.source(&buffer), Source::End);
+}
+
+#[test]
+fn a_cursor_reads_from_disk_only_after_the_messages_have_left_memory() {
+    let mut buffer = Buffer::new(History::durable("test"), 0);
+    buffer.add_follower(Follower::Disk);
+    fill(&mut buffer, 0..2);
+    let mut cursor = Cursor::new(5);
+    // The files have been opened and contain 100 messages of earlier runs.
+    cursor.shift(buffer.set_base(100));
+    assert_eq!(cursor.source(&buffer), Source::Memory(5));
+    buffer.processed(Follower::Disk, 10);
+    assert_eq!(cursor.source(&buffer), Source::Disk(105));
+    cursor.seek(110);
+    assert_eq!(cursor.source(&buffer), Source::Memory(10));
+}
+
+#[test]
+fn filtered_messages_are_not_missing_but_evicted_messages_are() {
+    let mut replay = replay(place(0, 0), 0, true);
+    let mut frames = vec![frame(0..10, at(0)), frame(20..30, at(0))];
+    assert_eq!(
+        replay.convert_buffered(None, 0, Some(30), 20, &mut frames),
+        4
+    );
+    assert_eq!(
+        observe(frames, 0, true),
+        [
+            messages([0, 7]),
+            Observed::Missing(10),
+            messages([21, 28]),
+            Observed::Live
+        ]
+    );
+}
+
+#[test]
+fn every_corrupted_byte_of_a_record_is_detected() {
+    let frame = frame(0..3, at(0));
+    let mut record = BytesMut::new();
+    Record::encode(&[frame.slice(..9), frame.slice(9..)], &mut record);
+    let record = record.freeze();
+    assert_eq!(Record::decode_len(&record), Some(record.len()));
+    assert_eq!(Record::decode(&record), Record::Frame(frame));
+    for position in 0..record.len() {
+        let mut corrupt = record.to_vec();
+        corrupt[position] ^= 1;
+        let len = record.len() as u64;
+        assert_eq!(Record::decode(&corrupt.into()), Record::Corrupt(len));
+        let truncated = record.slice(..position);
+        assert_eq!(Record::decode(&truncated), Record::Corrupt(position as u64));
+    }
+    assert_eq!(Record::decode_len(&[0; Record::PREFIX_LEN]), None);
+    assert_eq!(Record::decode_len(&[0xff; Record::PREFIX_LEN]), None);
+}
+
+/// A durable history whose files are lists of frames, indexed by their number.
+#[derive(Default)]
+struct Stored {
+    index: Index,
+    files: Vec<Vec<Bytes>>,
+}
+
+impl Stored {
+    fn write_record(&mut self, record: BytesMut) {
+        let frame = Record::decode(&record.freeze()).into_frame().unwrap();
+        self.files.last_mut().unwrap().push(frame);
+    }
+
+    fn begin_file(&mut self) {
+        let record = self.index.begin_file(self.files.len() as u64, at(0));
+        self.files.push(Vec::new());
+        self.write_record(record);
+    }
+
+    fn begin_run(&mut self, run: u8, type_id: u8) {
+        assert!(self.index.begin_run(instance(run), message_type(type_id)));
+        if self.files.is_empty() {
+            self.begin_file();
+        } else {
+            self.write_record(self.index.run_record(at(0)));
+        }
+    }
+
+    fn append(&mut self, sequences: Range<u64>) {
+        self.index.appended(sequences.end, at(0));
+        self.files.last_mut().unwrap().push(frame(sequences, at(0)));
+    }
+
+    /// Returns a history with the runs 0 and 1 in file 0, and the runs 1 and 2 in file 1.
+    fn with_three_runs() -> Self {
+        let mut stored = Self::default();
+        stored.begin_run(0, 0);
+        stored.append(0..10);
+        stored.begin_run(1, 0);
+        stored.append(0..5);
+        stored.begin_file();
+        stored.append(5..8);
+        stored.begin_run(2, 0);
+        stored.append(0..4);
+        stored
+    }
+
+    /// Returns what a consumer observes if it subscribes with `beginning` and reads to the end.
+    fn subscribe(&self, beginning: Beginning, current: u8) -> (Place, Vec<Observed>) {
+        let (index, limits) = (&self.index, History::durable("test"));
+        let mut offset = index.beginning(&beginning, &limits, index.end(), at(0));
+        let origin = index.origin(&beginning, offset).unwrap();
+        let (mut replay, mut frames) = (replay(origin, current, false), Vec::new());
+        while offset < index.end() {
+            let mut base = 0;
+            let mut scan = Scan::new(index, offset, &mut base);
+            for frame in &self.files[index.file_at(offset).unwrap().number as usize] {
+                if scan.push(frame.clone()) != Step::Continue {
+                    break;
+                }
+            }
+            (_, offset) = replay.push_stored(offset, scan.finish(), &mut frames);
+        }
+        (origin.place, observe(frames, origin.place.next, false))
+    }
+}
+
+#[test]
+fn a_replay_announces_each_run_once() {
+    let (start, observed) = Stored::with_three_runs().subscribe(Beginning::Last(15), 2);
+    assert_eq!(start, place(0, 7));
+    assert_eq!(
+        observed,
+        [
+            Observed::Run(place(0, 7)),
+            messages(7..10),
+            Observed::Run(place(1, 0)),
+            messages(0..5),
+            messages(5..8),
+            Observed::Run(place(2, 0)),
+            messages(0..4),
+        ]
+    );
+}
+
+#[test]
+fn a_position_among_messages_lost_in_a_crash_resumes_at_the_next_run() {
+    let stored = Stored::with_three_runs();
+    assert_eq!(
+        stored.subscribe(Beginning::At(place(1, 20)), 2),
+        (place(2, 0), vec![messages(0..4)])
+    );
+}
+
+#[test]
+fn expired_messages_of_earlier_runs_are_reported_as_missing() {
+    let mut stored = Stored::with_three_runs();
+    let limits = |messages| History::durable("test").max_messages(messages);
+    assert_eq!(stored.index.expired_file(&limits(8), at(0)), None);
+    assert_eq!(stored.index.expired_file(&limits(7), at(0)), Some(0));
+    assert_eq!(stored.index.remove_oldest_file(), Some(1));
+    assert_eq!(stored.index.expired_file(&limits(1), at(0)), None);
+    let (start, observed) = stored.subscribe(Beginning::At(place(0, 6)), 2);
+    // The consumer derives the five expired messages of run 1 from the start position.
+    assert_eq!(start, place(1, 5));
+    assert_eq!(
+        observed[..3],
+        [Observed::Missing(4), Observed::Run(start), messages(5..8)]
+    );
+}
+
+#[test]
+fn messages_that_were_written_again_after_a_failure_are_replayed_once() {
+    let mut stored = Stored::default();
+    stored.begin_run(0, 0);
+    stored.append(0..5);
+    // The write reached the disk but was reported as failed.
+    stored.files[0].push(frame(5..8, at(0)));
+    stored.begin_file();
+    stored.append(5..9);
+    let (_, observed) = stored.subscribe(Beginning::Oldest, 0);
+    assert_eq!(observed, [messages(0..5), messages(5..9)]);
+}
+
+#[test]
+fn a_run_with_an_unknown_type_is_reported_as_missing() {
+    let mut stored = Stored::default();
+    stored.begin_run(0, 1);
+    stored.append(0..5);
+    stored.begin_run(1, 0);
+    stored.append(0..2);
+    let (_, observed) = stored.subscribe(Beginning::Oldest, 1);
+    assert_eq!(
+        observed,
+        [
+            Observed::Missing(5),
+            Observed::Run(place(1, 0)),
+            messages(0..2)
+        ]
+    );
+}
+
+#[test]
+fn recovery_rebuilds_the_index_from_the_records() {
+    let stored = Stored::with_three_runs();
+    let mut index = Index::default();
+    assert!(!index.load_file(0, 0, &frame(0..1, at(0))));
+    for (number, file) in (0..).zip(&stored.files) {
+        assert!(index.load_file(number, 0, &file[0]));
+    }
+    for (position, frame) in (0..).zip(&stored.files[1]) {
+        index.load_frame(position, frame);
+    }
+    assert_eq!((index.first(), index.base(), index.end()), (0, 18, 22));
+    for offset in 0..22 {
+        assert_eq!(index.run_at(offset), stored.index.run_at(offset));
+    }
+}
