@@ -5,29 +5,34 @@ use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
 use futures_core::Stream;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, PeerId, StreamId, Tag};
 use smalti_base::time::WallTime;
 use smalti_discovery::{OneOrMany, PeerEntry};
 use smalti_messaging::datum::{Datum, decode_by};
-use smalti_messaging::streams::consumer::{Config, Event};
+use smalti_messaging::streams::consumer::{Config, Event, Machine};
 use smalti_messaging::streams::history::{Position, Start};
-use smalti_messaging::streams::{Backoff, Criteria};
+use smalti_messaging::streams::{Backoff, ConsumerNumber, Criteria, Subscribe};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::Capacity;
 use super::condition::{Predicate, Subscribers, When};
+use super::consumer_worker;
 use super::error::{ConsumerError, TryRecvError};
-use super::handle::Streams;
+use super::handle::{Streams, name};
 use super::inbox::{Delivery, Inbox};
 use super::preference::Preference;
 use super::roster::{Roster, Stats};
+use crate::meters::Direction;
 use crate::runtime::Runtime;
 use crate::task::Tasks;
-use crate::task::events::Events;
+use crate::task::events::{BACKLOG, Events};
 use crate::task::watched::Watched;
 use crate::tickets::{TicketValidator, Validators};
 
@@ -235,15 +240,15 @@ impl<D> fmt::Debug for Consumer<D> {
 }
 
 /// What a [`Consumer`] is made of.
-pub(super) struct Parts {
-    pub(super) stream: StreamId,
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) roster: Arc<Watched<Roster>>,
-    pub(super) events: broadcast::WeakSender<Event>,
-    pub(super) close: CancellationToken,
-    pub(super) runtime: Arc<dyn Runtime>,
+struct Parts {
+    stream: StreamId,
+    inbox: Arc<Inbox>,
+    roster: Arc<Watched<Roster>>,
+    events: broadcast::WeakSender<Event>,
+    close: CancellationToken,
+    runtime: Arc<dyn Runtime>,
     /// Where it stands with producers that it has not met yet.
-    pub(super) position: Position,
+    position: Position,
 }
 
 impl<D> From<Parts> for Consumer<D> {
@@ -281,19 +286,19 @@ pub struct ConsumerBuilder<D> {
 }
 
 /// What a [`ConsumerBuilder`] collects.
-pub(super) struct ConsumerSettings {
-    pub(super) stream: Option<StreamId>,
-    pub(super) capacity: Capacity,
-    pub(super) predicates: Vec<Predicate>,
-    pub(super) validators: Validators,
-    pub(super) preferences: Vec<Preference>,
-    pub(super) criteria: Option<Criteria>,
-    pub(super) online_when: Subscribers,
-    pub(super) config: Config,
+struct ConsumerSettings {
+    stream: Option<StreamId>,
+    capacity: Capacity,
+    predicates: Vec<Predicate>,
+    validators: Validators,
+    preferences: Vec<Preference>,
+    criteria: Option<Criteria>,
+    online_when: Subscribers,
+    config: Config,
 }
 
 impl<D: Datum> ConsumerBuilder<D> {
-    pub(super) fn new(streams: Streams) -> Self {
+    fn new(streams: Streams) -> Self {
         let settings = ConsumerSettings {
             stream: None,
             capacity: Capacity::default(),
@@ -440,5 +445,98 @@ impl<D> fmt::Debug for ConsumerBuilder<D> {
         f.debug_struct("ConsumerBuilder")
             .field("stream", &self.settings.stream)
             .finish_non_exhaustive()
+    }
+}
+
+impl Streams {
+    /// Creates a consumer of `D` with default settings for the stream that is named after the type.
+    ///
+    /// Every consumer receives every message, even if a node has several consumers. After the node
+    /// has shut down, the returned consumer is already closed.
+    #[must_use]
+    pub fn consume<D: Datum>(&self) -> Consumer<D> {
+        match self.consumer::<D>().build() {
+            Ok(consumer) => consumer,
+            Err(error) => {
+                tracing::warn!(%error, "a stream cannot be consumed");
+                self.ended_consumer()
+            }
+        }
+    }
+
+    /// Returns a builder for a consumer of `D`.
+    pub fn consumer<D: Datum>(&self) -> ConsumerBuilder<D> {
+        ConsumerBuilder::new(self.clone())
+    }
+
+    fn build_consumer<D: Datum>(
+        &self,
+        settings: ConsumerSettings,
+    ) -> Result<Consumer<D>, ConsumerError> {
+        if self.0.shutdown.is_cancelled() {
+            return Err(ConsumerError::ShuttingDown);
+        }
+        if let Some(criteria) = &settings.criteria {
+            criteria.check()?;
+        }
+        let schema = D::schema();
+        let stream = settings.stream.unwrap_or_else(D::stream_id);
+        let (notices, _) = broadcast::channel(BACKLOG);
+        let mut parts = self.consumer_parts(stream, settings.capacity, notices.downgrade());
+        if let Start::After(position) = &settings.config.start {
+            parts.position = position.clone();
+        }
+        let rng = ChaCha8Rng::from_seed(self.0.tasks.runtime().seed("consumer"));
+        let name = name::<D>(stream);
+        consumer_worker::start(
+            &self.0.tasks,
+            &self.0.connections,
+            &self.0.discovery,
+            consumer_worker::Start {
+                subscribe: Subscribe {
+                    stream,
+                    schema,
+                    consumer: ConsumerNumber(self.0.consumers.fetch_add(1, Ordering::Relaxed)),
+                    criteria: settings.criteria,
+                },
+                fit: D::fit,
+                machine: Machine::new(settings.config, rng),
+                predicates: settings.predicates,
+                gate: self.0.gates.open(&*name, settings.validators),
+                preferences: settings.preferences,
+                online_when: settings.online_when,
+                inbox: parts.inbox.clone(),
+                roster: parts.roster.clone(),
+                notices,
+                meter: self.0.meters.of(stream, &name, Direction::Consumed),
+                close: parts.close.clone(),
+            },
+        );
+        Ok(parts.into())
+    }
+
+    fn consumer_parts(
+        &self,
+        stream: StreamId,
+        capacity: Capacity,
+        events: broadcast::WeakSender<Event>,
+    ) -> Parts {
+        Parts {
+            stream,
+            inbox: Arc::new(Inbox::new(capacity)),
+            roster: Arc::new(Watched::new(Roster::default())),
+            events,
+            close: self.0.shutdown.child_token(),
+            runtime: self.0.tasks.runtime().clone(),
+            position: Position::default(),
+        }
+    }
+
+    fn ended_consumer<D: Datum>(&self) -> Consumer<D> {
+        let (ended, _) = broadcast::channel(1);
+        let parts = self.consumer_parts(D::stream_id(), Capacity::of(0), ended.downgrade());
+        parts.inbox.close();
+        parts.roster.end();
+        parts.into()
     }
 }

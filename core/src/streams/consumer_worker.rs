@@ -6,20 +6,21 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use smalti_base::id::PeerId;
-use smalti_base::schema::{Difference, Fit, Schema};
+use smalti_base::schema::{Fit, Schema};
 use smalti_base::time::Instant;
-use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::consumer::{AttemptId, Candidate, Input, Machine, Output, State};
-use smalti_messaging::streams::{Beginning, Place, Refusal, Subscribe, consumer as machine};
+use smalti_messaging::streams::{Beginning, Subscribe, consumer as machine};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::condition::{Predicate, Subscribers};
 use super::inbox::Inbox;
-use super::preference::{self, Preference};
-use super::reader::{Reader, Subscription};
+use super::preference;
+use super::preference::Preference;
+use super::reader::Reader;
 use super::roster::{Counters, Line, Roster, SubscriptionState, entry};
+use super::subscription::{Event, Subscription};
 use crate::connections::Connections;
 use crate::discovery::{CatalogWatch, Discovery};
 use crate::meters::StreamMeter;
@@ -31,47 +32,6 @@ use crate::tickets::{Decisions, Gate, changes};
 
 /// What waits for the worker. Readers wait while it is full.
 const EVENTS_MAX: usize = 256;
-
-/// All that can happen around the machine.
-pub(super) enum Event {
-    Catalog(Catalog),
-    /// The gate has decided on producers.
-    Decided(Decisions),
-    Waiting {
-        attempt: AttemptId,
-        max: u64,
-    },
-    Began {
-        attempt: AttemptId,
-        accepted: Place,
-    },
-    Live(AttemptId),
-    Entered {
-        attempt: AttemptId,
-        place: Place,
-    },
-    Refused {
-        attempt: AttemptId,
-        refusal: Refusal,
-    },
-    Unreadable {
-        attempt: AttemptId,
-        difference: Difference,
-    },
-    Differs {
-        attempt: AttemptId,
-        difference: Difference,
-    },
-    Ended {
-        attempt: AttemptId,
-        code: Option<CloseCode>,
-    },
-    Missing {
-        attempt: AttemptId,
-        messages: u64,
-    },
-    Close,
-}
 
 /// What the worker of a consumer is started with.
 pub(super) struct Start {

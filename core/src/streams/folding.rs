@@ -18,9 +18,10 @@ use smalti_messaging::streams::history::Follower;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::segments;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
 
-use super::producer::Core;
-use crate::runtime::run_blocking;
+use super::fanout::Fanout;
+use crate::runtime::{Runtime, run_blocking};
 
 /// The longest state, encoded, in bytes.
 pub(super) const STATE_LEN_MAX: usize = 64 << 20;
@@ -154,19 +155,23 @@ impl Folding {
     }
 
     /// Folds what the producer sends until it ends.
-    pub(super) async fn run(self: Arc<Self>, core: Arc<Core>) {
-        let runtime = &core.runtime;
-        while poll_fn(|cx| core.fanout.poll_behind(Follower::Fold, cx)).await {
+    pub(super) async fn run(
+        self: Arc<Self>,
+        fanout: Arc<Fanout>,
+        runtime: Arc<dyn Runtime>,
+        retire: CancellationToken,
+    ) {
+        while poll_fn(|cx| fanout.poll_behind(Follower::Fold, cx)).await {
             let pause = runtime.sleep_until(runtime.now() + INTERVAL, "batch of a fold");
             crate::select! {
-                () = core.retire.cancelled() => {},
+                () = retire.cancelled() => {},
                 () = pause => {},
             }
-            let (folding, of) = (self.clone(), core.clone());
-            let folded = run_blocking(&**runtime, "fold messages", move || folding.advance(&of));
+            let (folding, of) = (self.clone(), fanout.clone());
+            let folded = run_blocking(&*runtime, "fold messages", move || folding.advance(&of));
             if folded.await != Some(true) {
                 // The application's code has panicked, which was reported. Messages flow without it.
-                core.fanout.follow_no_more(Follower::Fold);
+                fanout.follow_no_more(Follower::Fold);
                 return;
             }
         }
@@ -175,24 +180,25 @@ impl Folding {
     }
 
     /// Folds what was sent; `false` where that has panicked before.
-    fn advance(&self, core: &Core) -> bool {
+    fn advance(&self, fanout: &Fanout) -> bool {
         self.inner
             .lock()
-            .is_ok_and(|mut inner| catch_up(&mut *inner.state, core).is_some())
+            .is_ok_and(|mut inner| catch_up(&mut *inner.state, fanout).is_some())
     }
 
     /// The state as it is now, or was a moment ago. The subscription begins at the message after it. `None` where there is none any more.
     pub(super) async fn begin(
         self: Arc<Self>,
-        core: Arc<Core>,
+        fanout: Arc<Fanout>,
+        runtime: &dyn Runtime,
         id: SubscriptionId,
     ) -> Option<Snapshot> {
         // It is never closed.
         let place = self.places.clone().acquire_owned().await.ok()?;
-        let (runtime, now) = (core.runtime.clone(), core.runtime.now());
-        let taking = run_blocking(&*runtime, "encode a state", move || {
-            let encoded = self.encoded(&core, now)?;
-            core.fanout.read_up_to(id, encoded.next);
+        let now = runtime.now();
+        let taking = run_blocking(runtime, "encode a state", move || {
+            let encoded = self.encoded(&fanout, now)?;
+            fanout.read_up_to(id, encoded.next);
             Some(encoded)
         });
         let Encoded { state, next } = taking.await.flatten()?;
@@ -203,15 +209,15 @@ impl Folding {
         })
     }
 
-    fn encoded(&self, core: &Core, now: Instant) -> Option<Encoded> {
+    fn encoded(&self, fanout: &Fanout, now: Instant) -> Option<Encoded> {
         let mut inner = self.inner.lock().ok()?;
         if let Some((at, encoded)) = &inner.encoded
             && now.since(*at) < SHARED_FOR
-            && core.fanout.has_from(encoded.next)
+            && fanout.has_from(encoded.next)
         {
             return Some(encoded.clone());
         }
-        let next = catch_up(&mut *inner.state, core)?;
+        let next = catch_up(&mut *inner.state, fanout)?;
         let state = inner.state.encode()?;
         let encoded = Encoded { state, next };
         inner.encoded = Some((now, encoded.clone()));
@@ -220,11 +226,11 @@ impl Folding {
 }
 
 /// Folds all that was sent by now, and no more, however much follows; gives the message that comes next.
-fn catch_up(state: &mut dyn State, core: &Core) -> Option<u64> {
-    let until = core.fanout.next();
+fn catch_up(state: &mut dyn State, fanout: &Fanout) -> Option<u64> {
+    let until = fanout.next();
     let mut folded = 0;
     loop {
-        let (frames, end) = core.fanout.take_behind(Follower::Fold, BATCH_LEN)?;
+        let (frames, end) = fanout.take_behind(Follower::Fold, BATCH_LEN)?;
         if frames.is_empty() || folded >= until {
             // What was taken and not folded is given again.
             return Some(if frames.is_empty() { end } else { folded });
@@ -234,7 +240,7 @@ fn catch_up(state: &mut dyn State, core: &Core) -> Option<u64> {
                 state.fold(message);
             }
         }
-        core.fanout.followed(Follower::Fold, end);
+        fanout.followed(Follower::Fold, end);
         folded = end;
     }
 }

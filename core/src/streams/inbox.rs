@@ -13,7 +13,7 @@ use smalti_messaging::streams::consumer::{AttemptId, Span};
 use smalti_messaging::streams::segment::Segment;
 
 use super::capacity::Capacity;
-use super::reader::Subscription;
+use super::subscription::Subscription;
 
 /// What a segment takes beside its messages, in bytes: also one without any.
 const DELIVERY_COST: usize = 256;

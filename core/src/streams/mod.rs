@@ -22,7 +22,10 @@ mod preference;
 mod producer;
 mod producer_worker;
 mod reader;
+mod request;
 mod roster;
+mod shared;
+mod subscription;
 mod undelivered;
 mod view;
 #[cfg(test)]
@@ -31,11 +34,11 @@ mod writer;
 
 pub use condition::{Online, Subscribed, Subscribers, Unsuitable, When};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
-pub use error::{ConsumerError, NotSynced, ProducerError, SendError, TryRecvError, TrySendError};
+pub use error::{ConsumerError, NotSynced, SendError, TryRecvError, TrySendError};
 pub use folding::{Fold, Keyed, Latest};
 pub use handle::Streams;
 pub(crate) use handle::{Subscriptions, start};
-pub use producer::{Producer, ProducerBuilder};
+pub use producer::{Producer, ProducerBuilder, ProducerError};
 pub use roster::{Stats, SubscriptionState, SubscriptionStats};
 pub use smalti_base::schema::{Difference, Fit, Schema};
 pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};

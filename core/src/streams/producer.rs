@@ -4,37 +4,35 @@ use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::{fmt, vec};
 
 use bytes::Bytes;
 use futures_sink::Sink;
-use smalti_base::id::{PeerId, StreamId};
+use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::schema::Schema;
-use smalti_discovery::PeerEntry;
-use smalti_messaging::datum::{Datum, decode_by};
-use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::egress::BURST;
-use smalti_messaging::streams::history::{Follower, History, MessageType, Selects};
-use smalti_messaging::streams::producer::{Config, Event};
-use smalti_messaging::streams::segment::SEGMENT_LEN;
-use tokio::sync::broadcast;
-use tokio_util::sync::CancellationToken;
+use smalti_discovery::{PeerEntry, STREAMS_MAX};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::ProducerInstance;
+use smalti_messaging::streams::history::{History, MessageType};
+use smalti_messaging::streams::producer::{Config, Event, Machine};
+use tokio::sync::{Semaphore, broadcast};
 
-use super::archive::{Archive, DataDir};
+use super::archive::{DataDir, Writing};
 use super::capacity::Capacity;
 use super::condition::{Predicate, Subscribers, When};
-use super::error::{NotSynced, ProducerError, SendError, TrySendError};
-use super::fanout::{Fanout, PushError};
+use super::error::{NotSynced, SendError, TrySendError};
+use super::fanout::PushError;
 use super::folding::{Fold, Folding};
-use super::handle::Streams;
-use super::roster::{Roster, Stats};
-use super::undelivered::{self, UndeliveredSink};
-use crate::meters::Kept;
-use crate::runtime::{Clock, Runtime};
-use crate::task::events::Events;
-use crate::task::watched::Watched;
+use super::handle::{Admission, Registered, Registry, Streams, name};
+use super::roster::Stats;
+use super::shared::{Core, Handle, Queue, selects};
+use super::undelivered::UndeliveredSink;
+use super::{producer_worker, undelivered};
+use crate::meters::Direction;
+use crate::runtime::Clock;
+use crate::task::events::{BACKLOG, Events};
 use crate::tickets::{TicketValidator, Validators};
 
 /// How often in a row a `Sink` is ready before it lets the executor's other tasks run: where nobody
@@ -64,124 +62,8 @@ pub struct Producer<D> {
     message: PhantomData<fn(D)>,
 }
 
-/// What dropping or closing the last [`Producer`] drops.
-pub(super) struct Handle(pub(super) Arc<Core>);
-
-impl Drop for Handle {
-    fn drop(&mut self) {
-        self.0.retire.cancel();
-    }
-}
-
-/// What the handles of a producer, its worker and its writers share.
-pub(super) struct Core {
-    pub(super) stream: StreamId,
-    pub(super) fanout: Fanout,
-    pub(super) roster: Arc<Watched<Roster>>,
-    pub(super) events: broadcast::WeakSender<Event>,
-    /// Cancelled when the producer is to end.
-    pub(super) retire: CancellationToken,
-    pub(super) runtime: Arc<dyn Runtime>,
-    /// The most bytes per second that a consumer is sent.
-    pub(super) max_egress: Option<u64>,
-    /// Chooses from what is kept.
-    pub(super) selects: Selects,
-    /// What its messages are.
-    pub(super) message_type: MessageType,
-    /// What is on disk of what was sent.
-    pub(super) archive: Option<Arc<Archive>>,
-    /// The state that its messages are folded into.
-    pub(super) folding: Option<Arc<Folding>>,
-    senders: AtomicU64,
-}
-
-/// What a [`Core`] is made with.
-pub(super) struct Queue {
-    pub(super) capacity: Capacity,
-    pub(super) max_egress: Option<u64>,
-    pub(super) keeps_undelivered: bool,
-    pub(super) history: Option<History>,
-    pub(super) folding: Option<Arc<Folding>>,
-    pub(super) disk: DataDir,
-    pub(super) selects: Selects,
-    pub(super) message_type: MessageType,
-}
-
-/// Whether criteria choose the message that `encoded` is, which a type of the schema `writer` has written if that is given.
-pub(super) fn selects<D: Datum>(
-    criteria: &Criteria,
-    encoded: Bytes,
-    writer: Option<&Schema>,
-) -> bool {
-    decode_by::<D>(encoded, writer).is_ok_and(|message| message.is_wanted(criteria))
-}
-
-impl Queue {
-    /// Segments are short where consumers are sent little, so that they get it evenly.
-    fn segment_len(&self) -> usize {
-        let burst = |rate: u64| {
-            let len = u128::from(rate) * BURST.as_millis() / 1_000;
-            usize::try_from(len).unwrap_or(usize::MAX)
-        };
-        self.max_egress
-            .map_or(SEGMENT_LEN, |rate| burst(rate).clamp(1, SEGMENT_LEN))
-    }
-}
-
-impl Core {
-    pub(super) fn new(
-        stream: StreamId,
-        queue: &Queue,
-        runtime: Arc<dyn Runtime>,
-        retire: CancellationToken,
-        events: broadcast::WeakSender<Event>,
-    ) -> Self {
-        let segment_len = queue.segment_len();
-        let mut fanout = Fanout::new(queue.capacity, segment_len, queue.keeps_undelivered);
-        let mut archive = None;
-        if let Some(history) = &queue.history {
-            let disk = history.name.as_ref().map(|_| Follower::Disk);
-            let fold = queue.folding.as_ref().map(|_| Follower::Fold);
-            let followers: Vec<Follower> = disk.into_iter().chain(fold).collect();
-            fanout = fanout.keeping(history.clone(), &followers);
-            archive = history.name.clone().map(|name| {
-                let (runtime, disk) = (runtime.clone(), queue.disk.clone());
-                Arc::new(Archive::new(runtime, disk, name, history.clone()))
-            });
-        }
-        Self {
-            stream,
-            fanout,
-            roster: Arc::new(Watched::new(Roster::default())),
-            events,
-            retire,
-            runtime,
-            max_egress: queue.max_egress,
-            selects: queue.selects,
-            message_type: queue.message_type.clone(),
-            archive,
-            folding: queue.folding.clone(),
-            senders: AtomicU64::new(0),
-        }
-    }
-}
-
-impl Core {
-    /// What it keeps of what was sent.
-    pub(super) fn kept(&self) -> Option<Kept> {
-        let Some(archive) = &self.archive else {
-            return self.fanout.kept();
-        };
-        let index = archive.index().unwrap_or_default();
-        Some(Kept {
-            messages: index.end() - index.first(),
-            bytes: index.bytes(),
-        })
-    }
-}
-
 impl<D: Datum> Producer<D> {
-    pub(super) fn new(handle: Arc<Handle>) -> Self {
+    fn new(handle: Arc<Handle>) -> Self {
         let core = handle.0.clone();
         Self {
             sender: core.senders.fetch_add(1, Ordering::Relaxed),
@@ -397,22 +279,22 @@ pub struct ProducerBuilder<D> {
 }
 
 /// What a [`ProducerBuilder`] collects.
-pub(super) struct ProducerSettings<D> {
-    pub(super) stream: Option<StreamId>,
-    pub(super) capacity: Capacity,
-    pub(super) predicates: Vec<Predicate>,
-    pub(super) validators: Validators,
+struct ProducerSettings<D> {
+    stream: Option<StreamId>,
+    capacity: Capacity,
+    predicates: Vec<Predicate>,
+    validators: Validators,
     /// What was asked for; where that is nothing, it depends on the rest.
-    pub(super) online_when: Option<Subscribers>,
-    pub(super) config: Config,
-    pub(super) max_egress: Option<u64>,
-    pub(super) undelivered: Option<UndeliveredSink<D>>,
-    pub(super) history: Option<History>,
-    pub(super) folding: Option<Folding>,
+    online_when: Option<Subscribers>,
+    config: Config,
+    max_egress: Option<u64>,
+    undelivered: Option<UndeliveredSink<D>>,
+    history: Option<History>,
+    folding: Option<Folding>,
 }
 
 impl<D: Datum> ProducerBuilder<D> {
-    pub(super) fn new(streams: Streams) -> Self {
+    fn new(streams: Streams) -> Self {
         let settings = ProducerSettings {
             stream: None,
             capacity: Capacity::default(),
@@ -540,5 +422,277 @@ impl<D: Datum> ProducerBuilder<D> {
     /// [`ProducerError`]; where the producer is there already, the error holds it.
     pub fn build(self) -> Result<Producer<D>, ProducerError<D>> {
         self.streams.build_producer(self.settings)
+    }
+}
+
+/// An error from building a producer.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum ProducerError<D> {
+    /// This node already produces the stream. The value is a handle to the existing producer, whose
+    /// configuration is unchanged.
+    #[error("this node has a producer of the stream already")]
+    AlreadyExists(Producer<D>),
+    /// This node already produces the stream with another message type.
+    ///
+    /// The default stream id is derived from the type's name, so two types with the same name
+    /// require [explicit ids](ProducerBuilder::with_stream_id).
+    #[error(
+        "this node produces stream {} with another type of this name: give one of both an id by `with_stream_id`", stream.short()
+    )]
+    SchemaDiffers {
+        /// The stream.
+        stream: StreamId,
+        /// The schema digest of the existing producer.
+        existing: Digest,
+        /// The schema digest of the requested producer.
+        requested: Digest,
+    },
+    /// The egress limit is zero.
+    #[error("with an egress of zero bytes per second nothing would ever be sent")]
+    NoEgress,
+    /// A history or a fold was combined with a sink for undelivered messages.
+    #[error(
+        "what a history or a fold keeps may still be taken, so that nothing is undelivered: leave out the sink, or both of them"
+    )]
+    HistoryAndUndelivered,
+    /// A fold was combined with a durable history.
+    #[error(
+        "a state is kept of messages in memory alone: leave out the fold, or keep the history in memory"
+    )]
+    StateOfDurable,
+    /// The history is durable, but the node has no
+    /// [data directory](crate::NetworkBuilder::with_data_dir).
+    #[error("a durable history takes a data directory: give the node one by `with_data_dir`")]
+    NoDataDir,
+    /// The name of the durable history is invalid.
+    #[error("a history is called {0:?}, but a name has up to 64 letters, digits, '-' and '_'")]
+    HistoryName(String),
+    /// Another producer on this node uses a durable history with this name.
+    #[error("another producer of this node has the history {0:?}: give this one another name")]
+    HistoryInUse(String),
+    /// The node produces the maximum number of streams that its catalog entry can list.
+    #[error("this node produces {0} streams already, and no more can be announced")]
+    TooMany(usize),
+    /// The node is shutting down.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+}
+
+impl<D> fmt::Debug for ProducerError<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ProducerError({self})")
+    }
+}
+
+impl Streams {
+    /// Returns a producer of `D` for the stream that is named after the type.
+    ///
+    /// If this node already produces the stream, the result is another handle to that producer.
+    /// Otherwise a producer with default settings is created. If that fails, the returned producer
+    /// is already closed; use [`producer`](Self::producer) to get the error.
+    #[must_use]
+    pub fn produce<D: Datum>(&self) -> Producer<D> {
+        match self.producer::<D>().build() {
+            Ok(producer) | Err(ProducerError::AlreadyExists(producer)) => producer,
+            Err(error) => {
+                tracing::warn!(%error, "a stream cannot be produced");
+                self.ended_producer()
+            }
+        }
+    }
+
+    /// Returns a builder for a producer of `D`.
+    pub fn producer<D: Datum>(&self) -> ProducerBuilder<D> {
+        ProducerBuilder::new(self.clone())
+    }
+
+    fn build_producer<D: Datum>(
+        &self,
+        settings: ProducerSettings<D>,
+    ) -> Result<Producer<D>, ProducerError<D>> {
+        let schema = D::schema();
+        let stream = settings.stream.unwrap_or_else(D::stream_id);
+        if settings.max_egress == Some(0) {
+            return Err(ProducerError::NoEgress);
+        }
+        // A view gets the state, and the messages after it.
+        let history = settings
+            .history
+            .or_else(|| settings.folding.is_some().then(History::beside_a_state));
+        if history.is_some() && settings.undelivered.is_some() {
+            return Err(ProducerError::HistoryAndUndelivered);
+        }
+        if settings.folding.is_some() && history.as_ref().is_some_and(|it| it.name.is_some()) {
+            return Err(ProducerError::StateOfDurable);
+        }
+        if self.0.shutdown.is_cancelled() {
+            return Err(ProducerError::ShuttingDown);
+        }
+        let mut registry = self.registry();
+        if let Some(existing) = registry.producers.get(&stream)
+            && let Some(handle) = existing.handle.upgrade()
+        {
+            return Err(if existing.schema == schema {
+                ProducerError::AlreadyExists(Producer::new(handle))
+            } else {
+                let (existing, requested) = (existing.schema, schema);
+                ProducerError::SchemaDiffers {
+                    stream,
+                    existing,
+                    requested,
+                }
+            });
+        }
+        if registry.producers.len() >= STREAMS_MAX && !registry.producers.contains_key(&stream) {
+            return Err(ProducerError::TooMany(STREAMS_MAX));
+        }
+        let generation = registry.generations;
+        registry.generations += 1;
+        let stored = self.stored::<D>(history.as_ref(), &registry)?;
+        let message_type = message_type::<D>();
+        // Late consumers get what is kept.
+        let minimum = usize::from(history.is_none());
+        let online_when = settings.online_when;
+        let online_when = online_when.unwrap_or_else(|| Subscribers::default().minimum_of(minimum));
+        let (notices, _) = broadcast::channel(BACKLOG);
+        let core = self.core(
+            stream,
+            &Queue {
+                capacity: settings.capacity,
+                max_egress: settings.max_egress,
+                keeps_undelivered: settings.undelivered.is_some(),
+                history,
+                folding: settings.folding.map(Arc::new),
+                disk: self.0.disk.clone(),
+                selects: selects::<D>,
+                message_type: message_type.clone(),
+            },
+            notices.downgrade(),
+        );
+        if let Some(sink) = settings.undelivered {
+            let passing_on = undelivered::pass_on(core.clone(), self.0.tasks.clone(), sink);
+            self.0
+                .tasks
+                .spawn("pass on undelivered messages", passing_on);
+        }
+        let instance = ProducerInstance::from_bytes(self.0.tasks.runtime().seed("producer"));
+        if let Some(folding) = &core.folding {
+            let folding = folding.clone().run(
+                core.fanout.clone(),
+                core.runtime.clone(),
+                core.retire.clone(),
+            );
+            self.0.tasks.spawn("fold messages", folding);
+        }
+        if let (Some(archive), Some(name)) = (&core.archive, &stored) {
+            let turn = registry.histories.entry(name.clone());
+            let writing = archive.clone().write(Writing {
+                fanout: core.fanout.clone(),
+                retire: core.retire.clone(),
+                message_type: message_type.clone(),
+                instance,
+                turn: turn.or_insert_with(|| Arc::new(Semaphore::new(1))).clone(),
+            });
+            // It ends by itself, when all is on disk.
+            self.0.tasks.spawn_until_done("write a history", writing);
+        }
+        let name = name::<D>(stream);
+        let admission = Admission {
+            gate: self.0.gates.open(&*name, settings.validators),
+            reads_entries: !settings.predicates.is_empty(),
+        };
+        let requests = producer_worker::start(
+            &self.0.tasks,
+            &self.0.discovery,
+            producer_worker::Start {
+                core: core.clone(),
+                notices,
+                machine: Machine::new(settings.config, instance),
+                predicates: settings.predicates,
+                gate: admission.gate.clone(),
+                online_when,
+                generation,
+                streams: self.clone(),
+                meter: self.0.meters.of(stream, &name, Direction::Produced),
+            },
+        );
+        let archive = core.archive.clone();
+        let state = core.folding.as_ref().map(|folding| folding.schema);
+        let handle = Arc::new(Handle(core));
+        let registered = Registered {
+            schema,
+            description: message_type.description,
+            history: stored,
+            handle: Arc::downgrade(&handle),
+            requests,
+            admission,
+            archive,
+            state,
+            generation,
+        };
+        registry.producers.insert(stream, registered);
+        drop(registry);
+        self.0.changed.notify_one();
+        Ok(Producer::new(handle))
+    }
+
+    /// Validates and returns the name of the history if it is durable.
+    fn stored<D>(
+        &self,
+        history: Option<&History>,
+        registry: &Registry,
+    ) -> Result<Option<String>, ProducerError<D>> {
+        let Some((history, name)) = history.and_then(|it| Some((it, it.name.clone()?))) else {
+            return Ok(None);
+        };
+        if !history.has_good_name() {
+            return Err(ProducerError::HistoryName(name));
+        }
+        let mut others = registry.producers.values();
+        if others.any(|it| it.history.as_ref() == Some(&name) && it.handle.strong_count() > 0) {
+            return Err(ProducerError::HistoryInUse(name));
+        }
+        if self.0.disk.get().is_none() {
+            return Err(ProducerError::NoDataDir);
+        }
+        Ok(Some(name))
+    }
+
+    fn core(
+        &self,
+        stream: StreamId,
+        queue: &Queue,
+        events: broadcast::WeakSender<Event>,
+    ) -> Arc<Core> {
+        let runtime = self.0.tasks.runtime().clone();
+        let retire = self.0.shutdown.child_token();
+        Arc::new(Core::new(stream, queue, runtime, retire, events))
+    }
+
+    fn ended_producer<D: Datum>(&self) -> Producer<D> {
+        let nothing = Queue {
+            capacity: Capacity::of(0),
+            max_egress: None,
+            keeps_undelivered: false,
+            history: None,
+            folding: None,
+            disk: DataDir::default(),
+            selects: selects::<D>,
+            message_type: message_type::<D>(),
+        };
+        let (ended, _) = broadcast::channel(1);
+        let core = self.core(D::stream_id(), &nothing, ended.downgrade());
+        core.fanout.close();
+        core.roster.end();
+        Producer::new(Arc::new(Handle(core)))
+    }
+}
+
+fn message_type<D: Datum>() -> MessageType {
+    let description = D::description().and_then(Schema::to_bytes);
+    MessageType {
+        schema: D::schema(),
+        description: description.map(Bytes::from),
     }
 }

@@ -1,32 +1,27 @@
 //! Runs the machine of one producer, and writes to its consumers.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::schema::Difference;
-use smalti_base::time::{Duration, WallTime};
-use smalti_base::wire::{CloseCode, decode};
+use smalti_base::time::WallTime;
+use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::history::Origin;
 use smalti_messaging::streams::producer::{Input, Machine, Output, SubscriptionId};
 use smalti_messaging::streams::{
-    Beginning, Criteria, Place, Refusal, Reply, Subscribe, Verdict as Judged, producer as machine,
+    Beginning, Criteria, Place, Refusal, Subscribe, Verdict as Judged, producer as machine,
 };
-use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{broadcast, mpsc, oneshot};
 
-use super::answer::Answer;
 use super::condition::{Predicate, Subscribers};
 use super::handle::Streams;
-use super::producer::Core;
+use super::request::{Event, Request};
 use super::roster::{Counters, Key, Line, Roster, SubscriptionState, entry};
+use super::shared::Core;
 use super::writer::{End, Grant, Verdict, serve, wait};
-use crate::connections::Lease;
-use crate::connections::framed::FrameReader;
 use crate::discovery::{CatalogWatch, Discovery};
 use crate::meters::StreamMeter;
 use crate::runtime::Clock;
@@ -38,77 +33,6 @@ use crate::tickets::Gate;
 const EVENTS_MAX: usize = 256;
 /// The most consumers that are kept in mind though they cannot read the messages.
 const UNSUITABLE_MAX: usize = 1_024;
-/// How long a consumer of another type is given to say whether it can read the messages.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a peer is given to take a refusal, or the end of a stream.
-pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// All that can happen around the machine.
-pub(super) enum Event {
-    /// Somebody asks for a subscription; what it says of the type, where that is another one.
-    Request(Box<Request>, Option<Box<Judged>>),
-    /// A consumer that cannot read the messages is gone.
-    Gone(Key),
-    Ended(SubscriptionId),
-    Leave(SubscriptionId),
-    Catalog(Catalog),
-    /// The gate has decided otherwise on some peers.
-    Decided,
-    QueueFull,
-    Retire,
-}
-
-/// A consumer that asks for a subscription.
-pub(super) struct Request {
-    pub(super) peer: PeerId,
-    pub(super) subscribe: Subscribe,
-    /// Where it is to begin; `None` where the consumer knows only of what is new.
-    pub(super) beginning: Option<Beginning>,
-    pub(super) lease: Arc<Lease>,
-    pub(super) answer: Answer,
-    /// Where the consumer says that it leaves.
-    pub(super) frames: FrameReader,
-    /// Counts it among those that are not answered yet.
-    pub(super) permit: Option<OwnedSemaphorePermit>,
-}
-
-impl Request {
-    /// Describes the messages to a consumer of another type; `None` where it does not say whether it can read them.
-    pub(super) async fn describe(&mut self, schema: Bytes, tasks: &Tasks) -> Option<Judged> {
-        let judged = async {
-            self.answer.reply(&Reply::Described(schema)).await.ok()?;
-            let verdict = self.frames.next().await.ok()??;
-            decode(&verdict).ok()
-        };
-        let judged = tasks.timeout(VERDICT_TIMEOUT, "whether a type can be read", judged);
-        let judged = judged.await.flatten();
-        if judged.is_none() {
-            self.answer.send.reset(CloseCode::TIMED_OUT);
-        }
-        judged
-    }
-
-    /// Lets a consumer be that cannot read the messages, until it leaves or the producer ends.
-    async fn keep(mut self, retire: CancellationToken) {
-        drop(self.permit.take());
-        crate::select! {
-            () = retire.cancelled() => self.answer.send.reset(CloseCode::STREAM_ENDED),
-            _ = self.frames.next() => self.answer.send.reset(CloseCode::STREAM_SCHEMA_DIFFERS),
-        }
-    }
-
-    /// Tells the consumer why it cannot subscribe.
-    pub(super) async fn refuse(mut self, refusal: Refusal, tasks: &Tasks) {
-        let told = async {
-            self.answer.reply(&Reply::Refused(refusal)).await?;
-            self.answer.send.finish();
-            poll_fn(|cx| self.answer.send.poll_stopped(cx)).await
-        };
-        // Where it cannot be told, it finds out by itself.
-        let _ = tasks.timeout(FAREWELL_TIMEOUT, "refusal", told).await;
-        drop((self.permit, self.lease));
-    }
-}
 
 /// What the worker of a producer is started with.
 pub(super) struct Start {

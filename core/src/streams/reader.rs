@@ -2,30 +2,24 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::Arc;
 
-use bytes::{Buf, Bytes, BytesMut};
-use smalti_base::id::PeerId;
+use bytes::{Buf, BytesMut};
 use smalti_base::schema::{Difference, Fit, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Chunks, CloseCode, decode, encode_frame};
-use smalti_messaging::datum::DecodeError;
-use smalti_messaging::streams::consumer::AttemptId;
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
 use smalti_messaging::streams::{
-    BEGINNINGS_SINCE, Beginning, HANDSHAKE_LEN_MAX, Marker, Place, ProducerInstance, Refusal,
-    Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, Verdict,
+    BEGINNINGS_SINCE, Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Refusal, Reply, STREAMS_ALPN,
+    Subscribe, SubscribeFrom, Verdict,
 };
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
-use super::consumer_worker::Event;
 use super::folding::STATE_LEN_MAX;
 use super::inbox::{Delivery, Inbox};
-use super::roster::Counters;
+use super::subscription::{Event, Subscription};
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
 use crate::connections::{Connections, Lease, LinkError};
 use crate::runtime::{ConnectionError, RecvStream, SendStream, StreamError};
@@ -43,89 +37,6 @@ const IN_PACKETS_MAX: usize = 2 << 20;
 
 /// No message takes so long.
 const DELAY_MAX: Duration = Duration::from_secs(3_600);
-
-/// One attempt to subscribe, and what comes of it.
-pub(super) struct Subscription {
-    pub(super) attempt: AttemptId,
-    pub(super) peer: PeerId,
-    counters: Arc<Counters>,
-    /// Cancelled when nothing more is wanted of it.
-    pub(super) cancelled: CancellationToken,
-    /// Cancelled when the producer is to end it, once it has sent what it has taken in.
-    pub(super) leave: CancellationToken,
-    /// The connection, once there is one.
-    lease: OnceLock<Arc<Lease>>,
-    /// The schema of the producer's messages, where it is not the consumer's.
-    pub(super) writer: OnceLock<Schema>,
-    /// The life of the producer, once it has accepted.
-    pub(super) instance: OnceLock<ProducerInstance>,
-    /// The state that it began with, until that is taken.
-    state: Mutex<Option<Bytes>>,
-    /// What the schema of a former life takes, in bytes, about.
-    pub(super) described: usize,
-    /// A message that cannot be read was told of in the log.
-    has_warned: AtomicBool,
-}
-
-impl Subscription {
-    pub(super) fn new(attempt: AttemptId, peer: PeerId, counters: Arc<Counters>) -> Self {
-        Self {
-            attempt,
-            peer,
-            counters,
-            cancelled: CancellationToken::new(),
-            leave: CancellationToken::new(),
-            lease: OnceLock::new(),
-            writer: OnceLock::new(),
-            instance: OnceLock::new(),
-            state: Mutex::default(),
-            described: 0,
-            has_warned: AtomicBool::new(false),
-        }
-    }
-
-    /// The state that the subscription has begun with, once it is there.
-    pub(super) fn take_state(&self) -> Option<Bytes> {
-        self.state().take()
-    }
-
-    fn state(&self) -> MutexGuard<'_, Option<Bytes>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The same subscription, for messages of another life of the producer.
-    fn in_life(
-        &self,
-        instance: ProducerInstance,
-        writer: Option<Schema>,
-        described: usize,
-    ) -> Self {
-        Self {
-            attempt: self.attempt,
-            peer: self.peer,
-            counters: self.counters.clone(),
-            cancelled: self.cancelled.clone(),
-            leave: self.leave.clone(),
-            lease: self.lease.clone(),
-            writer: writer.map_or_else(OnceLock::new, OnceLock::from),
-            instance: OnceLock::from(instance),
-            state: Mutex::default(),
-            described,
-            has_warned: AtomicBool::new(self.has_warned.load(Ordering::Relaxed)),
-        }
-    }
-
-    /// Counts a message that the consumer's type cannot read, and is passed over.
-    pub(super) fn pass_over(&self, sequence: u64, error: &DecodeError) {
-        self.counters.miss(1);
-        let peer = self.peer.short();
-        if self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::debug!(%peer, sequence, %error, "a message cannot be read");
-        } else {
-            tracing::warn!(%peer, sequence, %error, "a message cannot be read, and is passed over; later ones are told at debug");
-        }
-    }
-}
 
 /// Reads from one producer.
 pub(super) struct Reader {

@@ -11,7 +11,7 @@ use futures_util::SinkExt;
 use smalti_base::time::Duration;
 use smalti_messaging::datum::Datum;
 
-use super::producer::Core;
+use super::shared::Core;
 use crate::task::Tasks;
 
 /// How long the sink may take with each message once the producer ends, and with its own end.

@@ -17,9 +17,10 @@ use super::condition::When;
 use super::consumer::{Consumer, ConsumerBuilder};
 use super::error::ConsumerError;
 use super::folding::Fold;
+use super::handle::Streams;
 use super::inbox::Delivery;
-use super::reader::Subscription;
 use super::roster::Roster;
+use super::subscription::Subscription;
 use crate::runtime::{Runtime, run_blocking};
 use crate::task::events::Events;
 use crate::task::watched::Watched;
@@ -110,6 +111,14 @@ impl<S> fmt::Debug for View<S> {
     }
 }
 
+impl Streams {
+    /// Returns a builder for a view of the state `S` into which producers of `D`
+    /// [fold](super::ProducerBuilder::with_fold) their messages.
+    pub fn view<D: Datum, S: Fold<D>>(&self) -> ViewBuilder<D, S> {
+        ViewBuilder::new(self.consumer())
+    }
+}
+
 /// How a [`View`] is made. What is not set keeps its default.
 #[must_use]
 pub struct ViewBuilder<D, S> {
@@ -118,7 +127,7 @@ pub struct ViewBuilder<D, S> {
 }
 
 impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
-    pub(super) fn new(consumer: ConsumerBuilder<D>) -> Self {
+    fn new(consumer: ConsumerBuilder<D>) -> Self {
         Self {
             consumer: consumer.viewing(<S as Datum>::schema()),
             state: PhantomData,

@@ -20,9 +20,9 @@ use super::answer::Answer;
 use super::archive::Reader;
 use super::fanout::{BATCH_LEN, Taken};
 use super::folding::{Folding, Snapshot};
-use super::producer::Core;
-use super::producer_worker::{Event, FAREWELL_TIMEOUT, Request};
+use super::request::{Event, FAREWELL_TIMEOUT, Request};
 use super::roster::Counters;
+use super::shared::Core;
 use crate::connections::framed::{FrameReader, write_chunks};
 use crate::connections::{Lease, LinkError};
 use crate::runtime::{Clock, Connection, SendStream, StreamError};
@@ -206,7 +206,8 @@ async fn write(grant: &Grant, answer: &mut Answer) -> Result<bool, StreamError> 
     let mut accepted = grant.origin.place;
     let mut snapshot = None;
     if let Some(folding) = &grant.folding {
-        let Some(taken) = folding.clone().begin(core.clone(), grant.id).await else {
+        let (folding, fanout) = (folding.clone(), core.fanout.clone());
+        let Some(taken) = folding.begin(fanout, &*core.runtime, grant.id).await else {
             answer.reply(&Reply::Refused(Refusal::NoState)).await?;
             answer.send.finish();
             return Ok(true);

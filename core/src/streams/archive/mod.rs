@@ -17,12 +17,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::streams::ProducerInstance;
-use smalti_messaging::streams::history::{Follower, Found, History, Index};
+use smalti_messaging::streams::history::{Follower, Found, History, Index, MessageType};
 use tokio::sync::{Notify, Semaphore};
+use tokio_util::sync::CancellationToken;
 
 use self::files::Files;
 pub(super) use self::reading::Reader;
-use super::producer::Core;
+use super::fanout::Fanout;
 use crate::runtime::{Clock, Disk, Runtime, run_blocking};
 use crate::watch;
 
@@ -89,7 +90,10 @@ impl State {
 
 /// What the files are written with.
 pub(super) struct Writing {
-    pub(super) core: Arc<Core>,
+    pub(super) fanout: Arc<Fanout>,
+    /// Cancelled when the producer starts to drain.
+    pub(super) retire: CancellationToken,
+    pub(super) message_type: MessageType,
     pub(super) instance: ProducerInstance,
     /// One at a time writes under a name.
     pub(super) turn: Arc<Semaphore>,
@@ -176,20 +180,19 @@ impl Archive {
     pub(super) async fn write(self: Arc<Self>, writing: Writing) {
         // A former producer may still be writing under the name. The semaphore is never closed.
         let _turn = writing.turn.clone().acquire_owned().await;
-        let core = &writing.core;
         let mut files: Option<Files> = None;
         let (mut begun, mut is_failing, mut ended) = (Instant::ZERO, false, None);
         loop {
             if files.is_some() {
-                if !poll_fn(|cx| core.fanout.poll_behind(Follower::Disk, cx)).await {
+                if !poll_fn(|cx| writing.fanout.poll_behind(Follower::Disk, cx)).await {
                     break;
                 }
-                self.gather(begun, core).await;
+                self.gather(begun, &writing).await;
             }
             begun = self.runtime.now();
             let (there, done) = match files {
                 None => self.open(&writing).await,
-                Some(files) => self.store(files, core).await,
+                Some(files) => self.store(files, &writing.fanout).await,
             };
             files = there;
             let Err(error) = done else {
@@ -199,7 +202,7 @@ impl Archive {
             if !std::mem::replace(&mut is_failing, true) {
                 tracing::error!(history = %self.name, %error, "a history cannot be written: it is tried again every second, and messages wait in memory");
             }
-            if core.retire.is_cancelled()
+            if writing.retire.is_cancelled()
                 && begun.since(*ended.get_or_insert(begun)) > FAREWELL_TIMEOUT
             {
                 tracing::error!(history = %self.name, "the producer has ended, and its last messages are not on disk");
@@ -211,15 +214,15 @@ impl Archive {
     }
 
     /// Waits for more messages, unless there are many or somebody waits for those that are there.
-    async fn gather(&self, begun: Instant, core: &Core) {
+    async fn gather(&self, begun: Instant, writing: &Writing) {
         let is_wanted = || self.wanted.load(Ordering::Relaxed) > self.state.borrow().synced();
         let pause = self
             .runtime
             .sleep_until(begun + SYNC_INTERVAL, "batch of a history");
         let mut pause = pin!(pause);
-        while !is_wanted() && core.fanout.waiting(Follower::Disk) < WRITE_LEN as u64 {
+        while !is_wanted() && writing.fanout.waiting(Follower::Disk) < WRITE_LEN as u64 {
             crate::select! {
-                () = core.retire.cancelled() => return,
+                () = writing.retire.cancelled() => return,
                 () = &mut pause => return,
                 () = self.hurry.notified() => {},
             }
@@ -236,7 +239,7 @@ impl Archive {
         let Some(disk) = self.disk.get() else {
             return (None, Err(io::Error::other("the node has shut down")));
         };
-        let (name, message_type) = (self.name.clone(), writing.core.message_type.clone());
+        let (name, message_type) = (self.name.clone(), writing.message_type.clone());
         let (instance, limits) = (writing.instance, self.limits.clone());
         let now = Clock::wall(&*self.runtime);
         let opening = run_blocking(&*self.runtime, "open a history", move || {
@@ -246,7 +249,7 @@ impl Archive {
         });
         match opening.await.unwrap_or_else(|| Err(unfinished())) {
             Ok(files) => {
-                writing.core.fanout.store_from(files.index.base());
+                writing.fanout.store_from(files.index.base());
                 self.publish(&files);
                 (Some(files), Ok(()))
             }
@@ -255,8 +258,8 @@ impl Archive {
     }
 
     /// Writes a batch. What could not be written stays in memory. Gives no files where they have to be opened anew.
-    async fn store(&self, mut files: Files, core: &Core) -> (Option<Files>, io::Result<()>) {
-        let batch = core.fanout.take_behind(Follower::Disk, WRITE_LEN);
+    async fn store(&self, mut files: Files, fanout: &Fanout) -> (Option<Files>, io::Result<()>) {
+        let batch = fanout.take_behind(Follower::Disk, WRITE_LEN);
         let (segments, end) = batch.unwrap_or_default();
         let (limits, now) = (self.limits.clone(), Clock::wall(&*self.runtime));
         let writing = run_blocking(&*self.runtime, "write a history", move || {
@@ -269,7 +272,7 @@ impl Archive {
         if written.is_ok() {
             // In this order: what has left the memory can be read.
             self.publish(&files);
-            core.fanout.followed(Follower::Disk, end);
+            fanout.followed(Follower::Disk, end);
         }
         (Some(files), written)
     }

@@ -14,7 +14,7 @@ use smalti_messaging::streams::segment::{
 use smalti_messaging::streams::{Beginning, Marker, Place, ProducerInstance};
 
 use super::*;
-use crate::streams::producer::selects;
+use crate::streams::shared::selects;
 
 const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
 

@@ -26,17 +26,16 @@ use std::task::{Context, Poll, Waker, ready};
 use std::vec;
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::id::PeerId;
-use smalti_base::schema::Difference;
 use smalti_base::time::WallTime;
-use smalti_messaging::datum::{Datum, EncodeError};
+use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::history::{self, Buffer};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use tokio::sync::Notify;
 
-use self::send_queue::SendQueue;
+pub(super) use self::send_queue::PushError;
+use self::send_queue::{Cursor, SendQueue, Unsuitable};
 use self::undelivered::Undelivered;
 use super::capacity::{BYTES_MAX, Capacity, FEW};
 
@@ -47,30 +46,6 @@ pub(super) const BATCH_LEN: usize = 256 * 1_024;
 const APART_LEN_MIN: usize = 16 * 1_024;
 /// The most room that is kept for encodings that are copied.
 const SCRATCH_LEN_MAX: usize = 1_024 * 1_024;
-
-/// Why a message was not taken into the queue.
-#[derive(Debug)]
-pub(super) enum PushError {
-    /// Nobody is there to send it to.
-    Offline,
-    /// Nobody is there who could read it, but this one, which cannot.
-    Unreadable(Unsuitable),
-    /// No place is free.
-    Full,
-    /// The producer has ended.
-    Closed,
-    Encode(EncodeError),
-    TooLarge(DatumTooLarge),
-}
-
-impl From<DatumTooLarge> for PushError {
-    fn from(error: DatumTooLarge) -> Self {
-        Self::TooLarge(error)
-    }
-}
-
-/// A consumer that cannot read the messages, and where the types differ.
-pub(super) type Unsuitable = (PeerId, Arc<Difference>);
 
 /// What a writer gets.
 #[derive(Debug, PartialEq, Eq)]
@@ -134,15 +109,6 @@ struct State {
 struct Reader {
     criteria: Option<Arc<Criteria>>,
     cursor: history::Cursor,
-}
-
-/// Where a subscription stands.
-struct Cursor {
-    criteria: Option<Arc<Criteria>>,
-    /// The number of the segment that it takes next.
-    segment: u64,
-    /// The number of the segment before which it ends, where it is to end.
-    until: Option<u64>,
 }
 
 impl Fanout {

@@ -2,21 +2,58 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::id::PeerId;
+use smalti_base::schema::Difference;
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
+use smalti_messaging::datum::EncodeError;
+use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::history::{BLOCK_LEN, Buffer, RetainedSegment, SEGMENT_SPAN};
 use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::segment::{Header, Segment, SegmentWriter};
+use smalti_messaging::streams::segment::{DatumTooLarge, Header, Segment, SegmentWriter};
 
 use super::super::capacity::SHORT;
 use super::undelivered::Undelivered;
-use super::{Cursor, PushError};
 
 /// Full blocks that are kept to be used again: as many as the queue and the transport hold by default.
 const USED_MAX: usize = 10;
+
+/// The reason why a message was not queued.
+#[derive(Debug)]
+pub(in super::super) enum PushError {
+    /// The producer is offline.
+    Offline,
+    /// The producer is offline, and this consumer has an incompatible type.
+    Unreadable(Unsuitable),
+    /// The queue is full.
+    Full,
+    /// The producer has ended.
+    Closed,
+    Encode(EncodeError),
+    TooLarge(DatumTooLarge),
+}
+
+impl From<DatumTooLarge> for PushError {
+    fn from(error: DatumTooLarge) -> Self {
+        Self::TooLarge(error)
+    }
+}
+
+/// A consumer with an incompatible type, and the difference between the types.
+pub(in super::super) type Unsuitable = (PeerId, Arc<Difference>);
+
+/// The position of a subscription in its send queue.
+pub(super) struct Cursor {
+    pub(super) criteria: Option<Arc<Criteria>>,
+    /// The number of the next segment to take.
+    pub(super) segment: u64,
+    /// The number of the segment before which the subscription ends, if the consumer is leaving.
+    pub(super) until: Option<u64>,
+}
 
 pub(super) struct SendQueue {
     /// Whether its messages are chosen by criteria, so that others are passed over.

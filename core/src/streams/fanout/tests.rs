@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use proptest::prelude::*;
 use smalti_base::wire::FrameBuffer;
-use smalti_messaging::datum::Raw;
+use smalti_messaging::datum::{EncodeError, Raw};
 use smalti_messaging::streams::history::BLOCK_LEN;
 use smalti_messaging::streams::segment::{FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment};
 

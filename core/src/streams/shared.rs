@@ -1,0 +1,140 @@
+//! The state that all tasks and handles of one producer share.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use bytes::Bytes;
+use smalti_base::id::StreamId;
+use smalti_base::schema::Schema;
+use smalti_messaging::datum::{Datum, decode_by};
+use smalti_messaging::streams::Criteria;
+use smalti_messaging::streams::egress::BURST;
+use smalti_messaging::streams::history::{Follower, History, MessageType, Selects};
+use smalti_messaging::streams::producer::Event;
+use smalti_messaging::streams::segment::SEGMENT_LEN;
+use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
+
+use super::archive::{Archive, DataDir};
+use super::capacity::Capacity;
+use super::fanout::Fanout;
+use super::folding::Folding;
+use super::roster::Roster;
+use crate::meters::Kept;
+use crate::runtime::Runtime;
+use crate::task::watched::Watched;
+
+/// Keeps a producer open. The producer starts to drain when its last handle is dropped.
+pub(super) struct Handle(pub(super) Arc<Core>);
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.0.retire.cancel();
+    }
+}
+
+/// The state that the handles, the worker and the writers of a producer share.
+pub(super) struct Core {
+    pub(super) stream: StreamId,
+    pub(super) fanout: Arc<Fanout>,
+    pub(super) roster: Arc<Watched<Roster>>,
+    pub(super) events: broadcast::WeakSender<Event>,
+    /// Cancelled when the producer must drain and end.
+    pub(super) retire: CancellationToken,
+    pub(super) runtime: Arc<dyn Runtime>,
+    /// The rate limit for each consumer in bytes per second.
+    pub(super) max_egress: Option<u64>,
+    /// Evaluates criteria on retained messages.
+    pub(super) selects: Selects,
+    pub(super) message_type: MessageType,
+    /// The files of the history, if it is durable.
+    pub(super) archive: Option<Arc<Archive>>,
+    /// The state into which the messages are folded, if there is one.
+    pub(super) folding: Option<Arc<Folding>>,
+    /// The id of the next handle.
+    pub(super) senders: AtomicU64,
+}
+
+/// The configuration of a [`Core`].
+pub(super) struct Queue {
+    pub(super) capacity: Capacity,
+    pub(super) max_egress: Option<u64>,
+    pub(super) keeps_undelivered: bool,
+    pub(super) history: Option<History>,
+    pub(super) folding: Option<Arc<Folding>>,
+    pub(super) disk: DataDir,
+    pub(super) selects: Selects,
+    pub(super) message_type: MessageType,
+}
+
+/// Returns whether `criteria` match an encoded message. `writer` is the message's schema if that
+/// differs from the schema of `D`.
+pub(super) fn selects<D: Datum>(
+    criteria: &Criteria,
+    encoded: Bytes,
+    writer: Option<&Schema>,
+) -> bool {
+    decode_by::<D>(encoded, writer).is_ok_and(|message| message.is_wanted(criteria))
+}
+
+impl Queue {
+    /// Returns the segment size. A low rate limit requires short segments for an even flow.
+    fn segment_len(&self) -> usize {
+        let burst = |rate: u64| {
+            let len = u128::from(rate) * BURST.as_millis() / 1_000;
+            usize::try_from(len).unwrap_or(usize::MAX)
+        };
+        self.max_egress
+            .map_or(SEGMENT_LEN, |rate| burst(rate).clamp(1, SEGMENT_LEN))
+    }
+}
+
+impl Core {
+    pub(super) fn new(
+        stream: StreamId,
+        queue: &Queue,
+        runtime: Arc<dyn Runtime>,
+        retire: CancellationToken,
+        events: broadcast::WeakSender<Event>,
+    ) -> Self {
+        let segment_len = queue.segment_len();
+        let mut fanout = Fanout::new(queue.capacity, segment_len, queue.keeps_undelivered);
+        let mut archive = None;
+        if let Some(history) = &queue.history {
+            let disk = history.name.as_ref().map(|_| Follower::Disk);
+            let fold = queue.folding.as_ref().map(|_| Follower::Fold);
+            let followers: Vec<Follower> = disk.into_iter().chain(fold).collect();
+            fanout = fanout.keeping(history.clone(), &followers);
+            archive = history.name.clone().map(|name| {
+                let (runtime, disk) = (runtime.clone(), queue.disk.clone());
+                Arc::new(Archive::new(runtime, disk, name, history.clone()))
+            });
+        }
+        Self {
+            stream,
+            fanout: Arc::new(fanout),
+            roster: Arc::new(Watched::new(Roster::default())),
+            events,
+            retire,
+            runtime,
+            max_egress: queue.max_egress,
+            selects: queue.selects,
+            message_type: queue.message_type.clone(),
+            archive,
+            folding: queue.folding.clone(),
+            senders: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the size of the history, if the producer has one.
+    pub(super) fn kept(&self) -> Option<Kept> {
+        let Some(archive) = &self.archive else {
+            return self.fanout.kept();
+        };
+        let index = archive.index().unwrap_or_default();
+        Some(Kept {
+            messages: index.end() - index.first(),
+            bytes: index.bytes(),
+        })
+    }
+}

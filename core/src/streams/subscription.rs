@@ -1,0 +1,142 @@
+//! The consumer's side of a subscription, and the events that a consumer's worker receives.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::schema::{Difference, Schema};
+use smalti_base::wire::CloseCode;
+use smalti_discovery::Catalog;
+use smalti_messaging::datum::DecodeError;
+use smalti_messaging::streams::consumer::AttemptId;
+use smalti_messaging::streams::{Place, ProducerInstance, Refusal};
+use tokio_util::sync::CancellationToken;
+
+use super::roster::Counters;
+use crate::connections::Lease;
+use crate::tickets::Decisions;
+
+/// The state that a subscription's reader shares with the worker and the application.
+pub(super) struct Subscription {
+    pub(super) attempt: AttemptId,
+    pub(super) peer: PeerId,
+    pub(super) counters: Arc<Counters>,
+    /// Cancelled to end the subscription immediately.
+    pub(super) cancelled: CancellationToken,
+    /// Cancelled to ask the producer to send its queued messages and then end the subscription.
+    pub(super) leave: CancellationToken,
+    /// The connection, once it is established.
+    pub(super) lease: OnceLock<Arc<Lease>>,
+    /// The producer's schema, if it differs from the consumer's.
+    pub(super) writer: OnceLock<Schema>,
+    /// The producer's run, once the producer has accepted the subscription.
+    pub(super) instance: OnceLock<ProducerInstance>,
+    /// The initial state of a view, until the view takes it.
+    state: Mutex<Option<Bytes>>,
+    /// The approximate memory use in bytes of an earlier run's schema.
+    pub(super) described: usize,
+    /// Whether a decoding error has been logged as a warning.
+    has_warned: AtomicBool,
+}
+
+impl Subscription {
+    pub(super) fn new(attempt: AttemptId, peer: PeerId, counters: Arc<Counters>) -> Self {
+        Self {
+            attempt,
+            peer,
+            counters,
+            cancelled: CancellationToken::new(),
+            leave: CancellationToken::new(),
+            lease: OnceLock::new(),
+            writer: OnceLock::new(),
+            instance: OnceLock::new(),
+            state: Mutex::default(),
+            described: 0,
+            has_warned: AtomicBool::new(false),
+        }
+    }
+
+    /// Takes the initial state of a view, if it has arrived.
+    pub(super) fn take_state(&self) -> Option<Bytes> {
+        self.state().take()
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, Option<Bytes>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a copy of the subscription for the messages of another run of the producer.
+    pub(super) fn in_life(
+        &self,
+        instance: ProducerInstance,
+        writer: Option<Schema>,
+        described: usize,
+    ) -> Self {
+        Self {
+            attempt: self.attempt,
+            peer: self.peer,
+            counters: self.counters.clone(),
+            cancelled: self.cancelled.clone(),
+            leave: self.leave.clone(),
+            lease: self.lease.clone(),
+            writer: writer.map_or_else(OnceLock::new, OnceLock::from),
+            instance: OnceLock::from(instance),
+            state: Mutex::default(),
+            described,
+            has_warned: AtomicBool::new(self.has_warned.load(Ordering::Relaxed)),
+        }
+    }
+
+    /// Counts and logs a message that is skipped because it cannot be decoded.
+    pub(super) fn pass_over(&self, sequence: u64, error: &DecodeError) {
+        self.counters.miss(1);
+        let peer = self.peer.short();
+        if self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::debug!(%peer, sequence, %error, "a message cannot be read");
+        } else {
+            tracing::warn!(%peer, sequence, %error, "a message cannot be read, and is passed over; later ones are told at debug");
+        }
+    }
+}
+
+/// An event for the worker of a consumer.
+pub(super) enum Event {
+    Catalog(Catalog),
+    /// The results of validating the producers' tickets have changed.
+    Decided(Decisions),
+    Waiting {
+        attempt: AttemptId,
+        max: u64,
+    },
+    Began {
+        attempt: AttemptId,
+        accepted: Place,
+    },
+    Live(AttemptId),
+    Entered {
+        attempt: AttemptId,
+        place: Place,
+    },
+    Refused {
+        attempt: AttemptId,
+        refusal: Refusal,
+    },
+    Unreadable {
+        attempt: AttemptId,
+        difference: Difference,
+    },
+    Differs {
+        attempt: AttemptId,
+        difference: Difference,
+    },
+    Ended {
+        attempt: AttemptId,
+        code: Option<CloseCode>,
+    },
+    Missing {
+        attempt: AttemptId,
+        messages: u64,
+    },
+    Close,
+}
