@@ -5,7 +5,7 @@ use smalti_base::id::Incarnation;
 use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::functions::{Call, Message, PAYLOAD_LEN_MAX, Refusal, Types};
 
-use super::handle::Calls;
+use super::call::Calls;
 use crate::connections::LinkError;
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
 

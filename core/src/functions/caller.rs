@@ -18,11 +18,11 @@ use smalti_messaging::functions::{Call, Described, Key, Offered, Refusal, Repeat
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::attempt::{Answer, Sent};
-use super::declare;
-use super::dispatcher::DispatcherBuilder;
+use super::call;
+use super::call::Calls;
 use super::error::{CallError, payload};
-use super::handle::{Calls, Functions, Shared};
-use super::handler::CallContext;
+use super::handle::{Functions, Shared};
+use super::serving::CallContext;
 use crate::connections::LinkError;
 use crate::meters::{FunctionMeter, Served};
 use crate::task::Tasks;
@@ -669,8 +669,18 @@ pub struct CallerBuilder<Q, R, E> {
     types: PhantomData<fn(Q) -> (R, E)>,
 }
 
+impl Functions {
+    /// Returns a builder for a caller of `function`. A node never calls its own handler.
+    pub fn caller<Q: Datum, R: Datum, E: Datum>(
+        &self,
+        function: impl Into<FunctionId>,
+    ) -> CallerBuilder<Q, R, E> {
+        CallerBuilder::new(self.clone(), function.into())
+    }
+}
+
 impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
-    pub(super) fn new(functions: Functions, function: FunctionId) -> Self {
+    fn new(functions: Functions, function: FunctionId) -> Self {
         Self {
             functions,
             function,
@@ -711,14 +721,6 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         self
     }
 
-    /// Prepares to hand out jobs: calls that are made for as long as it takes.
-    pub fn dispatcher(self) -> DispatcherBuilder<Q, R, E>
-    where
-        E: std::fmt::Display,
-    {
-        DispatcherBuilder::new(self)
-    }
-
     /// The owner of tasks that belong to the caller.
     pub(super) fn tasks(&self) -> Tasks {
         self.functions.0.tasks.child()
@@ -740,7 +742,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             .gates
             .open(self.function.label(), self.validators);
         let core = Core {
-            schema: declare::schema::<Q, R, E>(),
+            schema: call::schema::<Q, R, E>(),
             request: Described::of::<Q>(),
             predicates: self.predicates,
             gate,

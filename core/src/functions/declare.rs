@@ -1,9 +1,10 @@
 //! Functions that are declared once and used by name.
 
-use smalti_base::id::{Digest, FunctionId};
+use smalti_base::id::FunctionId;
 use smalti_messaging::datum::Datum;
 
 use super::caller::CallerBuilder;
+use super::error::CallError;
 use super::handler::HandlerBuilder;
 use crate::Network;
 
@@ -37,14 +38,7 @@ pub trait FunctionDef {
 }
 
 /// The errors of a declared function's calls.
-pub type ErrorOf<F> = super::CallError<<F as FunctionDef>::Error>;
-
-/// The fingerprint of a function's types.
-pub(super) fn schema<Q: Datum, R: Datum, E: Datum>() -> Digest {
-    let types = [Q::schema(), R::schema(), E::schema()];
-    let types = types.each_ref().map(|it| &it.as_bytes()[..]);
-    Digest::of("types of a function 1", &types)
-}
+pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 
 /// Declares a function: a type that stands for it, with its types and its id, so that callers and handlers agree.
 ///

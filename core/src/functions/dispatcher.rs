@@ -135,8 +135,18 @@ pub struct DispatcherBuilder<Q, R, E> {
     undone: Undone<Q, E>,
 }
 
+impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
+    /// Returns a builder for a [`Dispatcher`], which distributes calls to the handlers as jobs.
+    pub fn dispatcher(self) -> DispatcherBuilder<Q, R, E>
+    where
+        E: fmt::Display,
+    {
+        DispatcherBuilder::new(self)
+    }
+}
+
 impl<Q: Datum, R: Datum, E: Datum + fmt::Display> DispatcherBuilder<Q, R, E> {
-    pub(super) fn new(caller: CallerBuilder<Q, R, E>) -> Self {
+    fn new(caller: CallerBuilder<Q, R, E>) -> Self {
         Self {
             caller,
             in_flight: IN_FLIGHT,

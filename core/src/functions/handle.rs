@@ -6,21 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use smalti_base::id::{Digest, FunctionId};
 use smalti_base::time::Duration;
-use smalti_base::wire::Alpn;
 use smalti_discovery::LocalChange;
-use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::outcomes::Outcomes;
-use smalti_messaging::functions::{
-    CALL_LEN_MAX, FUNCTIONS_ALPN, FUNCTIONS_MAX, Message, Offered, Refusal,
-};
+use smalti_messaging::functions::{FUNCTIONS_MAX, Message, Offered, Refusal};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::caller::CallerBuilder;
+use super::call::{Awaited, Calls, Incoming, Serve};
 use super::error::HandlerError;
-use super::handler::HandlerBuilder;
-use super::serving::{Awaited, Incoming, Serve};
-use crate::connections::link::{Link, Protocol};
+use crate::connections::link::Link;
 use crate::connections::{Connections, Listener};
 use crate::discovery::{Discovery, Error as DiscoveryError};
 use crate::meters::{FunctionMeters, FunctionMetrics};
@@ -31,15 +25,6 @@ use crate::tickets::Gates;
 const ANNOUNCE_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// How long a peer is given to say what it calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The protocol between callers and handlers.
-pub(crate) struct Calls;
-
-impl Protocol for Calls {
-    const ALPN: Alpn = FUNCTIONS_ALPN;
-    const MESSAGE_LEN_MAX: usize = CALL_LEN_MAX;
-    type Message = Message;
-}
 
 /// Serves functions, and calls those of other nodes. A clone is the same node's.
 #[derive(Clone)]
@@ -102,22 +87,6 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
 }
 
 impl Functions {
-    /// Prepares to serve a function. [`function!`](crate::function) declares functions so that both sides agree.
-    pub fn handler<Q: Datum, R: Datum, E: Datum>(
-        &self,
-        function: impl Into<FunctionId>,
-    ) -> HandlerBuilder<Q, R, E> {
-        HandlerBuilder::new(self.clone(), function.into())
-    }
-
-    /// Prepares to call a function that other nodes serve. A node does not call itself.
-    pub fn caller<Q: Datum, R: Datum, E: Datum>(
-        &self,
-        function: impl Into<FunctionId>,
-    ) -> CallerBuilder<Q, R, E> {
-        CallerBuilder::new(self.clone(), function.into())
-    }
-
     /// The functions that this node serves, in ascending order.
     #[must_use]
     pub fn served(&self) -> Vec<FunctionId> {

@@ -6,14 +6,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
-use smalti_base::id::{FunctionId, PeerId};
-use smalti_base::time::Instant;
+use smalti_base::id::FunctionId;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::Key;
 
+use super::call;
 use super::error::HandlerError;
 use super::handle::Functions;
-use super::serving::{Server, Settings};
+use super::serving::{CallContext, Server, Settings};
 use crate::tickets::{TicketValidator, Validators};
 
 /// Serves a function until it is dropped. Calls that were begun by then go on.
@@ -38,18 +37,15 @@ impl Drop for Handler {
     }
 }
 
-/// What a function is told of a call.
-#[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
-pub struct CallContext {
-    /// The node that calls.
-    pub caller: PeerId,
-    /// When the caller gives up, by the [clock](crate::Network::clock) of this node. The function's future is dropped then, unless it runs [to the end](HandlerBuilder::to_the_end).
-    pub deadline: Instant,
-    /// How many earlier attempts were lost after a handler may have begun them. Refused attempts do not count.
-    pub attempt: u32,
-    /// The name that the caller has given it.
-    pub key: Option<Key>,
+impl Functions {
+    /// Returns a builder for a handler of `function`. Declare the function with
+    /// [`function!`](crate::function) so that callers and handlers agree on its types.
+    pub fn handler<Q: Datum, R: Datum, E: Datum>(
+        &self,
+        function: impl Into<FunctionId>,
+    ) -> HandlerBuilder<Q, R, E> {
+        HandlerBuilder::new(self.clone(), function.into())
+    }
 }
 
 /// How a function is served. What is not set keeps its default.
@@ -63,7 +59,7 @@ pub struct HandlerBuilder<Q, R, E> {
 }
 
 impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
-    pub(super) fn new(functions: Functions, function: FunctionId) -> Self {
+    fn new(functions: Functions, function: FunctionId) -> Self {
         Self {
             functions,
             function,
@@ -142,7 +138,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
             ..settings
         };
         let server = Server::new(&functions, function, settings, gate, run);
-        let schema = super::declare::schema::<Q, R, E>();
+        let schema = call::schema::<Q, R, E>();
         let generation = functions.enter(function, schema, server)?;
         Ok(Handler {
             functions,

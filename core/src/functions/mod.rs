@@ -11,9 +11,11 @@
 // | `caller` | how functions are called, and when a call is tried again |
 // | `attempt` | one attempt of a call |
 // | `dispatcher` | hands out jobs, each to one worker at a time |
+// | `call` | the protocol, and the untyped parts of a call |
 // | `error` | what can go wrong |
 
 mod attempt;
+mod call;
 mod caller;
 pub(crate) mod declare;
 mod dispatcher;
@@ -22,12 +24,14 @@ mod handle;
 mod handler;
 mod serving;
 
+pub(crate) use call::Calls;
 pub use caller::{Caller, CallerBuilder, Replies};
 pub use dispatcher::{DispatchError, Dispatcher, DispatcherBuilder};
 pub use error::{CallError, HandlerError, Never};
 pub use handle::Functions;
-pub(crate) use handle::{Calls, Foundation, start};
-pub use handler::{CallContext, Handler, HandlerBuilder};
+pub(crate) use handle::{Foundation, start};
+pub use handler::{Handler, HandlerBuilder};
+pub use serving::CallContext;
 pub use smalti_messaging::functions::{Key, PAYLOAD_LEN_MAX, Refusal};
 
 pub use crate::admin::inspection::FunctionReport;

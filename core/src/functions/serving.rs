@@ -19,11 +19,9 @@ use smalti_messaging::functions::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::declare;
-use super::error::payload;
-use super::handle::{Calls, Functions};
-use super::handler::CallContext;
-use crate::connections::LinkError;
+use super::call;
+use super::call::{Awaited, Calls, Incoming, Said, Serve, end, refuse};
+use super::handle::Functions;
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::meters::{FunctionMeter, Served};
 use crate::runtime::BoxFuture;
@@ -37,8 +35,6 @@ const REQUESTS_KIB: usize = 64 << 10;
 const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// A caller whose tickets are not known by then is sent elsewhere.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a caller is given to take the last that it is told.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A request or a reply must go over within this time, plus the time that its length takes at `TRANSFER_PER_SECOND`. Without a limit, one slow caller could hold the room of all others.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest rate that is allowed for a request or a reply, in bytes per second.
@@ -46,6 +42,23 @@ const TRANSFER_PER_SECOND: usize = 256 << 10;
 
 fn transfer_timeout(len: usize) -> Duration {
     TRANSFER_TIMEOUT + Duration::from_secs((len / TRANSFER_PER_SECOND) as u64)
+}
+
+/// Information about the call that a handler is serving.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct CallContext {
+    /// The calling node.
+    pub caller: PeerId,
+    /// The time at which the call times out, on this node's [clock](crate::Network::clock). The
+    /// function's future is dropped then, unless it runs
+    /// [to the end](super::HandlerBuilder::to_the_end).
+    pub deadline: Instant,
+    /// The number of earlier attempts that were lost after a handler may have started them. Refused
+    /// attempts do not count.
+    pub attempt: u32,
+    /// The idempotency key, if the caller has set one.
+    pub key: Option<Key>,
 }
 
 /// How a handler serves.
@@ -68,90 +81,6 @@ impl Default for Settings {
     }
 }
 
-/// A call that has come, but for its request.
-pub(super) struct Incoming {
-    pub(super) caller: PeerId,
-    pub(super) call: Call,
-    pub(super) sender: LinkSender<Calls>,
-    pub(super) receiver: LinkReceiver<Calls>,
-}
-
-impl Incoming {
-    /// Tells the caller that the function has not run.
-    pub(super) async fn refuse(self, refusal: Refusal, tasks: &Tasks) {
-        // It need not send the rest of its request.
-        drop(self.receiver);
-        refuse(self.sender, refusal, tasks).await;
-    }
-}
-
-async fn refuse(mut sender: LinkSender<Calls>, refusal: Refusal, tasks: &Tasks) {
-    let refused = Message::Refused(refusal);
-    // Where it cannot be told, it finds out by itself.
-    if let Some(Ok(())) = tasks
-        .timeout(FAREWELL_TIMEOUT, "refusal", sender.send(&refused))
-        .await
-    {
-        end(&mut sender, tasks).await;
-    }
-}
-
-/// Keeps the connection until the caller has all.
-async fn end(sender: &mut LinkSender<Calls>, tasks: &Tasks) {
-    sender.finish();
-    let _ = tasks
-        .timeout(FAREWELL_TIMEOUT, "end of a call", sender.stopped())
-        .await;
-}
-
-/// Serves calls of one function, whatever its types are.
-pub(super) trait Serve: Send + Sync {
-    /// Completes when the call is over.
-    fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()>;
-}
-
-/// Something that a caller is told, and the payload that follows.
-#[derive(Clone, Debug)]
-pub(super) struct Said {
-    message: Message,
-    payload: Option<Bytes>,
-}
-
-impl Said {
-    const NO_REPLY: Self = Self {
-        message: Message::NoReply,
-        payload: None,
-    };
-
-    /// What cannot be sent is told to people here, and not to the caller.
-    fn new(message: Message, datum: &impl Datum) -> Self {
-        match payload(datum) {
-            Ok(payload) => Self {
-                message,
-                payload: Some(payload),
-            },
-            Err(error) => {
-                tracing::error!(%error, "a reply is not sent");
-                Self::NO_REPLY
-            }
-        }
-    }
-
-    fn len(&self) -> usize {
-        self.payload.as_ref().map_or(0, Bytes::len)
-    }
-
-    async fn to(self, sender: &mut LinkSender<Calls>) -> Result<(), LinkError> {
-        sender.queue(&self.message)?;
-        match self.payload {
-            Some(payload) => sender.send_payload(payload, PAYLOAD_LEN_MAX).await,
-            None => sender.flush().await,
-        }
-    }
-}
-
-/// What became of a call with a key; `None` while it is under way.
-pub(super) type Awaited = watch::Receiver<Option<Said>>;
 /// What a function has panicked with.
 type Panic = Box<dyn Any + Send>;
 
@@ -204,7 +133,7 @@ where
         Arc::new(Self {
             tasks,
             settings,
-            schema: declare::schema::<Q, R, E>(),
+            schema: call::schema::<Q, R, E>(),
             types: Types {
                 reply: Described::of::<R>(),
                 error: Described::of::<E>(),

@@ -1,0 +1,123 @@
+//! The protocol of calls, and the parts of a call that do not depend on the function's types.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::time::Duration;
+use smalti_base::wire::Alpn;
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::{
+    CALL_LEN_MAX, Call, FUNCTIONS_ALPN, Message, PAYLOAD_LEN_MAX, Refusal,
+};
+
+use super::error::payload;
+use crate::connections::LinkError;
+use crate::connections::link::{LinkReceiver, LinkSender, Protocol};
+use crate::runtime::BoxFuture;
+use crate::task::Tasks;
+use crate::watch;
+
+/// The time within which a caller must acknowledge the last message of a call.
+pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The protocol between callers and handlers.
+pub(crate) struct Calls;
+
+impl Protocol for Calls {
+    const ALPN: Alpn = FUNCTIONS_ALPN;
+    const MESSAGE_LEN_MAX: usize = CALL_LEN_MAX;
+    type Message = Message;
+}
+
+/// Returns the digest of a function's request, reply and error types.
+pub(super) fn schema<Q: Datum, R: Datum, E: Datum>() -> Digest {
+    let types = [Q::schema(), R::schema(), E::schema()];
+    let types = types.each_ref().map(|it| &it.as_bytes()[..]);
+    Digest::of("types of a function 1", &types)
+}
+
+/// A received call whose request payload has not been read yet.
+pub(super) struct Incoming {
+    pub(super) caller: PeerId,
+    pub(super) call: Call,
+    pub(super) sender: LinkSender<Calls>,
+    pub(super) receiver: LinkReceiver<Calls>,
+}
+
+impl Incoming {
+    /// Notifies the caller that the function has not run.
+    pub(super) async fn refuse(self, refusal: Refusal, tasks: &Tasks) {
+        // Stop the caller from sending the rest of its request.
+        drop(self.receiver);
+        refuse(self.sender, refusal, tasks).await;
+    }
+}
+
+pub(super) async fn refuse(mut sender: LinkSender<Calls>, refusal: Refusal, tasks: &Tasks) {
+    let refused = Message::Refused(refusal);
+    // If the refusal is lost, the caller times out.
+    if let Some(Ok(())) = tasks
+        .timeout(FAREWELL_TIMEOUT, "refusal", sender.send(&refused))
+        .await
+    {
+        end(&mut sender, tasks).await;
+    }
+}
+
+/// Finishes the stream and holds the connection open until the caller has acknowledged it.
+pub(super) async fn end(sender: &mut LinkSender<Calls>, tasks: &Tasks) {
+    sender.finish();
+    let _ = tasks
+        .timeout(FAREWELL_TIMEOUT, "end of a call", sender.stopped())
+        .await;
+}
+
+/// A handler whose types have been erased.
+pub(super) trait Serve: Send + Sync {
+    /// Serves one call to completion.
+    fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()>;
+}
+
+/// A message to a caller, and its payload.
+#[derive(Clone, Debug)]
+pub(super) struct Said {
+    pub(super) message: Message,
+    pub(super) payload: Option<Bytes>,
+}
+
+impl Said {
+    pub(super) const NO_REPLY: Self = Self {
+        message: Message::NoReply,
+        payload: None,
+    };
+
+    /// Encodes `datum`. An encoding error is logged, and the caller is sent `NoReply` instead.
+    pub(super) fn new(message: Message, datum: &impl Datum) -> Self {
+        match payload(datum) {
+            Ok(payload) => Self {
+                message,
+                payload: Some(payload),
+            },
+            Err(error) => {
+                tracing::error!(%error, "a reply is not sent");
+                Self::NO_REPLY
+            }
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.payload.as_ref().map_or(0, Bytes::len)
+    }
+
+    pub(super) async fn to(self, sender: &mut LinkSender<Calls>) -> Result<(), LinkError> {
+        sender.queue(&self.message)?;
+        match self.payload {
+            Some(payload) => sender.send_payload(payload, PAYLOAD_LEN_MAX).await,
+            None => sender.flush().await,
+        }
+    }
+}
+
+/// The outcome of a call with a key, or `None` while the call is running.
+pub(super) type Awaited = watch::Receiver<Option<Said>>;
