@@ -12,11 +12,11 @@ macro_rules! roles {
             pub async fn writer(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
+            ) -> Result<crate::collections::handle::Writer<Self>, crate::collections::error::OpenError> {
                 use crate::collections::opened::Role;
                 use crate::collections::opened::open;
                 let opened = open::<Self>(network, id.into(), Default::default(), Role::Writer);
-                Ok(crate::collections::Writer::new(opened.await?))
+                Ok(crate::collections::handle::Writer::new(opened.await?))
             }
 
             /// [`writer`](Self::writer) with another configuration than the default one.
@@ -26,12 +26,12 @@ macro_rules! roles {
             pub async fn writer_with_config(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-                config: crate::collections::CollectionConfig,
-            ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
+                config: crate::collections::config::CollectionConfig,
+            ) -> Result<crate::collections::handle::Writer<Self>, crate::collections::error::OpenError> {
                 use crate::collections::opened::Role;
                 use crate::collections::opened::open;
                 let opened = open::<Self>(network, id.into(), config, Role::Writer);
-                Ok(crate::collections::Writer::new(opened.await?))
+                Ok(crate::collections::handle::Writer::new(opened.await?))
             }
 
             /// [`writer`](Self::writer), online: waits until this node has caught up.
@@ -41,11 +41,11 @@ macro_rules! roles {
             pub async fn online_writer(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
+            ) -> Result<crate::collections::handle::Writer<Self>, crate::collections::error::OpenError> {
                 use crate::collections::opened::Role;
                 use crate::collections::opened::open;
                 let opened = open::<Self>(network, id.into(), Default::default(), Role::OnlineWriter);
-                Ok(crate::collections::Writer::new(opened.await?))
+                Ok(crate::collections::handle::Writer::new(opened.await?))
             }
 
             /// [`online_writer`](Self::online_writer) with another configuration than the default one.
@@ -55,12 +55,12 @@ macro_rules! roles {
             pub async fn online_writer_with_config(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-                config: crate::collections::CollectionConfig,
-            ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
+                config: crate::collections::config::CollectionConfig,
+            ) -> Result<crate::collections::handle::Writer<Self>, crate::collections::error::OpenError> {
                 use crate::collections::opened::Role;
                 use crate::collections::opened::open;
                 let opened = open::<Self>(network, id.into(), config, Role::OnlineWriter);
-                Ok(crate::collections::Writer::new(opened.await?))
+                Ok(crate::collections::handle::Writer::new(opened.await?))
             }
 
             /// Opens the collection `id` to read it: this node observes, and is never one of those who decide. Its
@@ -71,11 +71,11 @@ macro_rules! roles {
             pub async fn reader(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
+            ) -> Result<crate::collections::handle::Reader<Self>, crate::collections::error::OpenError> {
                 use crate::collections::opened::Role;
                 use crate::collections::opened::open;
                 let opened = open::<Self>(network, id.into(), Default::default(), Role::Reader);
-                Ok(crate::collections::Reader::new(opened.await?))
+                Ok(crate::collections::handle::Reader::new(opened.await?))
             }
 
             /// [`reader`](Self::reader) with another configuration than the default one.
@@ -85,12 +85,12 @@ macro_rules! roles {
             pub async fn reader_with_config(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-                config: crate::collections::CollectionConfig,
-            ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
+                config: crate::collections::config::CollectionConfig,
+            ) -> Result<crate::collections::handle::Reader<Self>, crate::collections::error::OpenError> {
                 use crate::collections::opened::Role;
                 use crate::collections::opened::open;
                 let opened = open::<Self>(network, id.into(), config, Role::Reader);
-                Ok(crate::collections::Reader::new(opened.await?))
+                Ok(crate::collections::handle::Reader::new(opened.await?))
             }
 
             /// [`reader`](Self::reader), online: waits until this node has caught up, which takes a writer.
@@ -100,11 +100,11 @@ macro_rules! roles {
             pub async fn online_reader(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
+            ) -> Result<crate::collections::handle::Reader<Self>, crate::collections::error::OpenError> {
                 use crate::collections::opened::Role;
                 use crate::collections::opened::open;
                 let opened = open::<Self>(network, id.into(), Default::default(), Role::OnlineReader);
-                Ok(crate::collections::Reader::new(opened.await?))
+                Ok(crate::collections::handle::Reader::new(opened.await?))
             }
 
             /// [`online_reader`](Self::online_reader) with another configuration than the default one.
@@ -114,12 +114,12 @@ macro_rules! roles {
             pub async fn online_reader_with_config(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-                config: crate::collections::CollectionConfig,
-            ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
+                config: crate::collections::config::CollectionConfig,
+            ) -> Result<crate::collections::handle::Reader<Self>, crate::collections::error::OpenError> {
                 use crate::collections::opened::Role;
                 use crate::collections::opened::open;
                 let opened = open::<Self>(network, id.into(), config, Role::OnlineReader);
-                Ok(crate::collections::Reader::new(opened.await?))
+                Ok(crate::collections::handle::Reader::new(opened.await?))
             }
         }
     };
@@ -134,23 +134,23 @@ macro_rules! operations {
             fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty as $given:ty, $give:ident = $operation:expr;
         )*
     }) => {
-        impl<$($generics)*> crate::collections::Batch<$collection> {
+        impl<$($generics)*> crate::collections::kinds::Batch<$collection> {
             $(
                 $(#[$doc])*
-                pub fn $name(&mut self, $($argument: $type),*) -> crate::collections::Ticket<$result> {
+                pub fn $name(&mut self, $($argument: $type),*) -> crate::collections::kinds::Ticket<$result> {
                     self.push(&$operation)
                 }
             )*
         }
 
-        impl<$($generics)*> crate::collections::Writer<$collection> {
+        impl<$($generics)*> crate::collections::handle::Writer<$collection> {
             $(
                 $(#[$doc])*
                 ///
                 /// # Errors
                 /// [`WriteError`](crate::collections::WriteError).
                 pub async fn $name(&self, $($argument: $type),*) -> $given {
-                    let mut batch = crate::collections::Batch::<$collection>::new();
+                    let mut batch = crate::collections::kinds::Batch::<$collection>::new();
                     let ticket = batch.$name($($argument),*);
                     let committed = self.opened().commit(batch.operations);
                     crate::collections::handle::$give(committed.await, &ticket)
@@ -172,7 +172,7 @@ macro_rules! writes {
             $(
                 $(#[$doc])*
                 fn $name($($argument: $type),*) -> $result
-                    as crate::collections::Written<$collection, $result>, only = $operation;
+                    as crate::collections::handle::Written<$collection, $result>, only = $operation;
             )*
         });
     };
@@ -191,7 +191,7 @@ macro_rules! exchanges {
             $(
                 $(#[$doc])*
                 fn $name($($argument: $type),*) -> Result<$won, $lost>
-                    as crate::collections::Exchanged<$collection, $won, $lost>, exchanged = $operation;
+                    as crate::collections::handle::Exchanged<$collection, $won, $lost>, exchanged = $operation;
             )*
         });
     };
