@@ -2,7 +2,8 @@
 //!
 //! Each node signs an entry with its addresses and the services that it offers. [`Discovery`] gossips
 //! the entry over a self-repairing overlay and stores the entries of other nodes in a [`Catalog`].
-//! [`tickets`] decides which peers are admitted, and [`paths`] selects direct or relayed paths.
+//! [`tickets`] decides which peers are admitted, [`relays`] selects the node's relays, and
+//! [`paths`] selects direct or relayed paths.
 //!
 //! This is an internal crate. Applications depend on `smalti`.
 
@@ -20,6 +21,7 @@ mod own;
 pub mod paths;
 mod range;
 mod records;
+pub mod relays;
 mod rtt;
 mod selection;
 mod sync;

@@ -1,26 +1,32 @@
 //! Keeps this node within reach of relays, and asks them for ways to others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_discovery::paths::{Reachable, Way, is_made_up};
+use smalti_discovery::relays::{Input, LinkId, Output, RELAYS_MAX, RelaySelection};
 use smalti_discovery::{Catalog, LocalChange, Selection};
 use tokio::sync::mpsc;
 
-use super::{Message, RELAYS_KEPT, RelayMode, Relaying, Told};
+use super::{Message, RelayMode, Relaying, Told};
 use crate::connections::{Connections, Detour};
 use crate::discovery::Discovery;
 use crate::runtime::Endpoint;
 use crate::task::Tasks;
+use crate::task::driver::{Host, drive};
+use crate::watch;
 
 /// How long a relay has to answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
-/// The time until a relay is tried again that could not be reached, or has ended the link.
-const RETRY: Duration = Duration::from_secs(5);
+/// The capacity of the worker's event queue. Senders wait while it is full.
+const EVENTS_MAX: usize = 16;
 
 /// The relays of a node. A clone is the same.
 #[derive(Clone)]
@@ -34,8 +40,77 @@ pub(crate) struct Relays {
     relays: bool,
 }
 
-/// Where a relay sees this node, which can be reached through it then. `None`: the relay is lost.
-type News = (PeerId, Option<SocketAddr>);
+enum Event {
+    Catalog(Catalog),
+    Link(Input),
+}
+
+/// Carries out the outputs of [`RelaySelection`].
+struct Worker {
+    client: Relays,
+    /// The peers that are relays and that the [`RelayMode`] allows.
+    candidates: Selection,
+    links: BTreeMap<LinkId, Tasks>,
+    events: mpsc::Sender<Event>,
+    announcement: watch::Sender<Reachable>,
+}
+
+impl Host for Worker {
+    type Machine = RelaySelection;
+    type Event = Event;
+
+    fn input(&mut self, event: Event) -> Option<Input> {
+        Some(match event {
+            Event::Catalog(catalog) => {
+                self.candidates.update(&catalog, |entry| {
+                    Reachable::of(entry).relays && self.client.mode.allows(entry.id())
+                });
+                let relays = self.candidates.peers().map(|entry| *entry.id());
+                Input::CatalogChanged {
+                    relays: relays.map(|relay| (relay, catalog.rtt(&relay))).collect(),
+                    local_addresses: self.client.endpoint.addresses(),
+                }
+            }
+            Event::Link(input) => {
+                if let Input::Lost(link) = &input {
+                    self.links.remove(link);
+                }
+                input
+            }
+        })
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Connect { link, relay } => {
+                let (client, events) = (self.client.clone(), self.events.clone());
+                let tasks = client.tasks.child();
+                tasks.spawn("stay within reach", async move {
+                    client.stay(link, relay, &events).await;
+                    // Sending fails only if the node is shutting down.
+                    let _ = events.send(Event::Link(Input::Lost(link))).await;
+                });
+                self.links.insert(link, tasks);
+            }
+            Output::Disconnect(link) => {
+                if let Some(tasks) = self.links.remove(&link) {
+                    tasks.cancel();
+                }
+            }
+            Output::Announce(announcement) => {
+                self.announcement.send_replace(Reachable {
+                    relays: false,
+                    through: announcement.relays,
+                    seen: announcement.public_address,
+                });
+            }
+        }
+    }
+
+    fn end_turn(&mut self, _: &RelaySelection) -> ControlFlow<()> {
+        ControlFlow::Continue(())
+    }
+}
 
 impl Relays {
     pub(crate) fn new(
@@ -66,105 +141,45 @@ impl Relays {
         }
     }
 
-    /// Keeps links with relays, and says so, for as long as the node runs.
+    /// Maintains and announces links to relays until the node shuts down. A node that is a relay
+    /// itself only announces that.
     pub(crate) async fn run(self) {
-        let mut said = Reachable {
-            relays: self.relays,
-            ..Reachable::default()
-        };
         if self.relays {
-            self.say(&said).await;
-            return;
+            let reachable = Reachable {
+                relays: true,
+                ..Reachable::default()
+            };
+            return self.say(&reachable).await;
         }
-        let mut watch = self.discovery.catalog_watch();
-        let (news, mut told) = mpsc::unbounded_channel::<News>();
-        let mut kept: BTreeMap<PeerId, Tasks> = BTreeMap::new();
-        // Those that did not answer, or have ended the link. They may stay in the catalog for minutes.
-        let mut lost = BTreeSet::new();
-        let mut seen: BTreeMap<PeerId, SocketAddr> = BTreeMap::new();
-        let mut relays = Selection::default();
-        loop {
-            let catalog = watch.current();
-            relays.update(&catalog, |entry| {
-                Reachable::of(entry).relays && self.mode.allows(entry.id())
-            });
-            let found = self.found(&catalog, &relays, &kept, &lost);
-            kept.retain(|relay, task| {
-                let stays = found.contains(relay);
-                if !stays {
-                    task.cancel();
-                }
-                stays
-            });
-            for relay in found {
-                kept.entry(relay)
-                    .or_insert_with(|| self.keep(relay, news.clone()));
+        let (events, queue) = mpsc::channel(EVENTS_MAX);
+        let (mut catalog, sender) = (self.discovery.catalog_watch(), events.clone());
+        self.tasks.spawn("watch for relays", async move {
+            let mut current = Ok(catalog.current());
+            while let Ok(changed) = current
+                && sender.send(Event::Catalog(changed)).await.is_ok()
+            {
+                current = catalog.changed().await;
             }
-            seen.retain(|relay, _| kept.contains_key(relay));
-            // Another took the place of the rest, which may be well again.
-            lost.retain(|relay| kept.contains_key(relay));
-            crate::select! {
-                changed = watch.changed() => if changed.is_err() { return },
-                news = told.recv() => match news {
-                    Some((relay, Some(address))) if kept.contains_key(&relay) => {
-                        lost.remove(&relay);
-                        seen.insert(relay, address);
-                    }
-                    Some((relay, None)) => {
-                        lost.insert(relay);
-                        seen.remove(&relay);
-                    }
-                    // This one was given up meanwhile.
-                    Some((_, Some(_))) => {}
-                    // The sender is here.
-                    None => return,
-                },
-            }
-            let now = self.reachable(&seen);
-            if now != said {
-                self.say(&now).await;
-                said = now;
-            }
-        }
-    }
-
-    /// The relays that this node keeps links with: the nearest, and those that it has as long as they answer.
-    fn found(
-        &self,
-        catalog: &Catalog,
-        relays: &Selection,
-        kept: &BTreeMap<PeerId, Tasks>,
-        lost: &BTreeSet<PeerId>,
-    ) -> BTreeSet<PeerId> {
-        let mut relays: Vec<PeerId> = relays.peers().map(|entry| *entry.id()).collect();
-        let distance = |relay: &PeerId| catalog.rtt(relay).map(|rtt| rtt.as_millis() / 10);
-        // Of those that are as near, others take others.
-        let own = self.discovery.local_id();
-        let apart = |relay: &PeerId| {
-            let pairs = relay.as_bytes().iter().zip(own.as_bytes());
-            pairs.map(|(one, other)| one ^ other).collect::<Vec<u8>>()
-        };
-        relays.sort_by_cached_key(|relay| {
-            let is_new = !kept.contains_key(relay);
-            let distance = distance(relay).unwrap_or(u128::MAX);
-            (lost.contains(relay), is_new, distance, apart(relay))
         });
-        relays.into_iter().take(RELAYS_KEPT).collect()
-    }
-
-    /// The node's announcement where relays see it at these addresses.
-    fn reachable(&self, seen: &BTreeMap<PeerId, SocketAddr>) -> Reachable {
-        let own = self.endpoint.addresses();
-        let is_new = |address: &&SocketAddr| !own.contains(address) && !address.ip().is_loopback();
-        let mut addresses = seen.values().filter(is_new);
-        // A router that uses another port for each destination leads nobody else from there.
-        let first = addresses.next().copied();
-        let is_same = addresses.all(|address| Some(*address) == first);
-        Reachable {
-            relays: self.relays,
-            through: seen.keys().copied().collect(),
-            seen: first.filter(|_| is_same),
-        }
+        let (announcement, mut announcements) = watch::channel(Reachable::default());
+        let client = self.clone();
+        self.tasks.spawn("announce relays", async move {
+            while announcements.changed().await.is_ok() {
+                let reachable = announcements.borrow_and_update().clone();
+                client.say(&reachable).await;
+            }
+        });
+        let rng = ChaCha8Rng::from_seed(self.tasks.runtime().seed("relay selection"));
+        let machine = RelaySelection::new(self.discovery.local_id(), rng);
+        let tasks = self.tasks.clone();
+        let worker = Worker {
+            client: self,
+            candidates: Selection::default(),
+            links: BTreeMap::new(),
+            events,
+            announcement,
+        };
+        drive(&tasks, machine, worker, queue).await;
     }
 
     async fn say(&self, said: &Reachable) {
@@ -174,24 +189,8 @@ impl Relays {
         }
     }
 
-    /// Keeps a link with a relay until what it gives is cancelled.
-    fn keep(&self, relay: PeerId, news: mpsc::UnboundedSender<News>) -> Tasks {
-        let (tasks, relays) = (self.tasks.child(), self.clone());
-        tasks.spawn("stay within reach", async move {
-            loop {
-                relays.stay(relay, &news).await;
-                // Nobody listens only where the node shuts down.
-                let _ = news.send((relay, None));
-                let runtime = relays.tasks.runtime();
-                let next = runtime.now() + RETRY;
-                runtime.sleep_until(next, "next try at a relay").await;
-            }
-        });
-        tasks
-    }
-
     /// Can be reached through `relay` until the link ends.
-    async fn stay(&self, relay: PeerId, news: &mpsc::UnboundedSender<News>) {
+    async fn stay(&self, id: LinkId, relay: PeerId, events: &mpsc::Sender<Event>) {
         let Ok(mut link) = self.connections.open::<Relaying>(relay).await else {
             return;
         };
@@ -202,7 +201,11 @@ impl Relays {
         while let Ok(Some(message)) = link.recv().await {
             match message {
                 Message::Way(peer, told) => drop(self.open(address, peer, &told)),
-                Message::Seen(address) => drop(news.send((relay, Some(address)))),
+                Message::Seen(address) => {
+                    let observed = Input::Observed { link: id, address };
+                    // Sending fails only if the node is shutting down.
+                    let _ = events.send(Event::Link(observed)).await;
+                }
                 Message::Stay | Message::Reach(_) | Message::NoWay(_) => {}
             }
         }
@@ -229,7 +232,7 @@ impl Relays {
     async fn find(&self, peer: PeerId) -> Option<SocketAddr> {
         let catalog = self.discovery.catalog();
         let through = Reachable::of(catalog.get(&peer)?).through;
-        for relay in through.into_iter().take(RELAYS_KEPT) {
+        for relay in through.into_iter().take(RELAYS_MAX) {
             if !self.mode.allows(&relay) || relay == self.discovery.local_id() {
                 continue;
             }

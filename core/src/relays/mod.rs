@@ -24,9 +24,6 @@ pub(super) use self::client::Relays;
 pub(super) use self::server::serve;
 use crate::connections::link::Protocol;
 
-/// A node keeps links with so many relays.
-const RELAYS_KEPT: usize = 2;
-
 /// The protocol between relays and the nodes that they relay for.
 pub(crate) struct Relaying;
 
