@@ -161,14 +161,15 @@ impl Fold<u64> for Sum {
 
 #[test]
 fn every_view_receives_the_final_state() {
-    // A producer sends 16 snapshots at a time, so the other views get theirs after it has closed.
-    const VIEWS: usize = 40;
+    // A producer sends 16 snapshots at a time, and the rate limit stretches each to more than a
+    // second. The last view therefore needs a new snapshot after the producer has closed.
+    const VIEWS: usize = 17;
     check(|simulation| {
         let producer = simulation.peer_id("producer");
         simulation
             .host("producer", |node| async move {
                 let producer = node.streams().producer::<u64>().with_fold::<Sum>();
-                let mut producer = producer.build()?;
+                let mut producer = producer.with_max_egress(20).build()?;
                 producer.when().subscribed().minimum_of(VIEWS).await;
                 producer.send(7).await?;
                 Ok(producer.close().await?)
