@@ -201,7 +201,6 @@ impl Pair {
                     incarnation: Incarnation::from_bytes([1; 16]),
                     side,
                     exporter,
-                    is_listened_to: true,
                 },
             );
         }

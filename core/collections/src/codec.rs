@@ -13,7 +13,6 @@ use serde::de::DeserializeOwned;
 use smalti_base::schema::{Copier, CopyError, ReadError, Schema};
 use smalti_base::wire;
 use smalti_base::wire::{DecodeError, EncodeError, Values};
-use smalti_consensus::RULES_RELEASE;
 
 use super::collection::Other;
 use super::fingerprint::Fingerprint;
@@ -136,8 +135,6 @@ pub struct Decoder<'a> {
     pub(super) order: Option<Order<'a>>,
     /// How many expected values have come.
     pub(super) expected: u32,
-    /// The release of the rules by which operations are applied.
-    pub(super) release: u16,
 }
 
 impl<'a> Decoder<'a> {
@@ -152,7 +149,6 @@ impl<'a> Decoder<'a> {
             copier: Copier::new(),
             order: None,
             expected: 0,
-            release: RULES_RELEASE,
         }
     }
 

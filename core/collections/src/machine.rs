@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smalti_consensus::{Index, RULES_RELEASE, RestoreError};
+use smalti_consensus::{Index, RestoreError};
 
 use super::codec::{Encoder, Purpose};
 use super::collection::Collection;
@@ -35,8 +35,6 @@ pub struct Machine {
     schemas: Arc<Schemas>,
     conflict: Option<SchemaConflict>,
     history: History<AnyChange>,
-    /// The release of the rules by which commands are applied.
-    release: u16,
 }
 
 impl Machine {
@@ -55,7 +53,6 @@ impl Machine {
             schemas: Arc::default(),
             conflict: None,
             history: History::new(),
-            release: RULES_RELEASE,
         }
     }
 
@@ -69,16 +66,6 @@ impl Machine {
     #[must_use]
     pub const fn schemas(&self) -> &Arc<Schemas> {
         &self.schemas
-    }
-
-    /// Commands are applied by this release of the rules from now on. Default: the latest.
-    pub fn go_by(&mut self, release: u16) {
-        self.release = release;
-    }
-
-    /// The release of the rules by which the latest command was applied.
-    pub const fn release(&self) -> u16 {
-        self.release
     }
 
     /// The latest changes.
@@ -114,7 +101,6 @@ impl Machine {
             schemas: &self.schemas,
             writer,
             ours: self.types.fingerprints.values,
-            release: self.release,
         };
         let mut changes = Noted::new(AnyChange::weight);
         let outcome = match self.contents.apply(command, by, &mut changes) {

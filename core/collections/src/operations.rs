@@ -24,8 +24,6 @@ pub struct Operations {
     expected: Vec<Range<usize>>,
     /// What the values are written by; `None`: this build's own schema.
     written: Option<Arc<Written>>,
-    /// Whether there are conditions among them.
-    are_conditional: bool,
 }
 
 impl Operations {
@@ -69,12 +67,6 @@ impl Operations {
         place
     }
 
-    /// Adds a condition: an operation of the [release](smalti_consensus::CONDITIONS_SINCE) that has them.
-    pub fn push_condition(&mut self, condition: &dyn Encode) {
-        self.push(condition);
-        self.are_conditional = true;
-    }
-
     /// How many there are.
     pub const fn count(&self) -> u32 {
         self.count
@@ -98,7 +90,6 @@ impl Operations {
             values: self.values,
             expected: self.expected,
             written: self.written,
-            are_conditional: self.are_conditional,
             judged: Vec::new(),
         }
     }
@@ -112,7 +103,6 @@ pub struct Request {
     values: Vec<Range<usize>>,
     expected: Vec<Range<usize>>,
     written: Option<Arc<Written>>,
-    are_conditional: bool,
     judged: Vec<Judged>,
 }
 
@@ -176,11 +166,6 @@ impl Request {
         self.judged.extend(judged);
     }
 
-    /// Whether there are conditions among the operations.
-    pub const fn is_conditional(&self) -> bool {
-        self.are_conditional
-    }
-
     /// The operations, to be asked for another time.
     pub fn into_operations(self) -> Operations {
         Operations {
@@ -190,7 +175,6 @@ impl Request {
             values: self.values,
             expected: self.expected,
             written: self.written,
-            are_conditional: self.are_conditional,
         }
     }
 }

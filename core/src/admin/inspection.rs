@@ -53,9 +53,6 @@ pub(crate) enum Message {
     History(HistoryReport),
 }
 
-/// The first wire version in which those who ask know of functions and histories.
-const HISTORIES_SINCE: u16 = 5;
-
 /// The answer of a node that was inspected. Nothing of it is proved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -225,7 +222,7 @@ pub(crate) struct Inspected {
 
 impl Inspected {
     /// All that is told to a peer of this wire version.
-    fn answer(&self, version: u16) -> impl Iterator<Item = Message> + use<> {
+    fn answer(&self) -> impl Iterator<Item = Message> + use<> {
         let me = self.discovery.me();
         let named = |tag: &Tag| Some(Message::Tag(*tag, cut(tag.name()?)));
         let tags: Vec<Message> = me.tags().iter().filter_map(named).collect();
@@ -254,9 +251,7 @@ impl Inspected {
         let functions = self.functions.metrics().into_iter();
         let functions = functions.map(|it| Message::Function(Box::new(it.into())));
         let all = tags.into_iter().chain(groups).chain(streams).chain(unread);
-        let newer = functions.chain(histories);
-        let newer = newer.filter(move |_| version >= HISTORIES_SINCE);
-        all.chain(newer).take(REPORTS_MAX)
+        all.chain(functions).chain(histories).take(REPORTS_MAX)
     }
 }
 
@@ -272,7 +267,7 @@ async fn answer(mut link: Link<Inspections>, inspected: Inspected) {
         return;
     };
     let (mut sender, _receiver) = link.split();
-    for report in inspected.answer(sender.version()) {
+    for report in inspected.answer() {
         if let Err(error) = sender.send(&report).await {
             tracing::debug!(peer = %sender.peer().short(), %error, "an inspection was not answered");
             return;

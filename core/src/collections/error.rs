@@ -50,9 +50,6 @@ pub enum WriteError<C> {
         /// Which operation of the batch the condition is; 0 is the first.
         operation: u32,
     },
-    /// The batch has a [condition](Batch::require), and it is not known of all voters that their version of Smalti knows any: one is older, or was not
-    /// heard since the upgrade. Nothing was changed, on any member.
-    ConditionsUnknown(Box<Batch<C>>),
 }
 
 impl<C> WriteError<C> {
@@ -62,7 +59,6 @@ impl<C> WriteError<C> {
     pub fn into_batch(self) -> Option<Batch<C>> {
         match self {
             Self::Command(error) => error.into_command(),
-            Self::ConditionsUnknown(batch) => Some(*batch),
             _ => None,
         }
     }
@@ -89,9 +85,6 @@ impl WriteError<()> {
             Self::TooManySchemas => WriteError::TooManySchemas,
             Self::ResultsTooLong => WriteError::ResultsTooLong,
             Self::ConditionFailed { operation } => WriteError::ConditionFailed { operation },
-            Self::ConditionsUnknown(batch) => {
-                WriteError::ConditionsUnknown(Batch::of(batch.operations).into())
-            }
         }
     }
 }
@@ -122,9 +115,6 @@ impl<C> fmt::Display for WriteError<C> {
                 f,
                 "operation {operation} of the batch is a condition that does not hold; nothing was changed: read again, and decide anew"
             ),
-            Self::ConditionsUnknown(_) => f.write_str(
-                "not all voters are known to understand batches with conditions; nothing was changed: upgrade all members, and have all voters up once",
-            ),
         }
     }
 }
@@ -140,7 +130,6 @@ impl<C> fmt::Debug for WriteError<C> {
             Self::TooManySchemas => f.write_str("TooManySchemas"),
             Self::ResultsTooLong => f.write_str("ResultsTooLong"),
             Self::ConditionFailed { operation } => write!(f, "ConditionFailed({operation})"),
-            Self::ConditionsUnknown(_) => f.write_str("ConditionsUnknown"),
         }
     }
 }

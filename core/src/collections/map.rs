@@ -127,7 +127,7 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
     /// }
     /// ```
     pub fn require(&mut self, key: K, expected: Option<V>) {
-        self.operations.push_condition(&Operation::Require {
+        self.operations.push(&Operation::Require {
             key: AnyKey::new(key),
             expected: expected.map(Expected::new),
         });

@@ -119,7 +119,6 @@ impl StateMachine for Member {
 
     fn apply(&mut self, command: Command, context: ApplyContext) -> Outcome {
         let machine = self.machine(command.len() >= LONG_COMMAND);
-        machine.go_by(context.release);
         let outcome = machine.apply(context.index, &command);
         if matches!(outcome, Outcome::Unordered) {
             tracing::warn!(

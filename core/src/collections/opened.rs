@@ -12,7 +12,7 @@ use smalti_collections::{
     Collection, Machine, Operations, Outcome, Reply, Request, SchemaConflict, Schemas, Types,
     Unwritable,
 };
-use smalti_consensus::{CONDITIONS_SINCE, LeadershipPreference, Version};
+use smalti_consensus::{LeadershipPreference, Version};
 
 use super::changes::Follower;
 use super::config::CollectionConfig;
@@ -229,7 +229,6 @@ impl Opened {
             }
         }
         let mut request = operations.into_request();
-        let mut refused_since = None;
         loop {
             if let Err(error) = self.judge(&request).await {
                 return Err(self.failed(error.map(|()| request)));
@@ -264,17 +263,6 @@ impl Opened {
                 Outcome::TooManySchemas => Err(WriteError::TooManySchemas),
                 Outcome::ResultsTooLong => Err(WriteError::ResultsTooLong),
                 Outcome::Unmet(operation) => Err(WriteError::ConditionFailed { operation }),
-                // Right after an upgrade it is not known yet that all voters know conditions. Nothing was applied, so it can go again.
-                Outcome::Malformed
-                    if request.is_conditional()
-                        && (refused_since.is_none() || self.lacks_conditions()) =>
-                {
-                    if self.group.may_try_again(&mut refused_since).await {
-                        continue;
-                    }
-                    let batch = Batch::of(request.into_operations());
-                    Err(WriteError::ConditionsUnknown(batch.into()))
-                }
                 Outcome::OtherKeys | Outcome::Malformed => {
                     Err(self.failed(CommandError::Refused(request)))
                 }
@@ -293,11 +281,6 @@ impl Opened {
             // Nobody reads them whose type is another one.
             None => Ok(()),
         }
-    }
-
-    /// Whether the latest command was applied by rules that know no conditions.
-    fn lacks_conditions(&self) -> bool {
-        self.shared.snapshot.release_of_rules() < CONDITIONS_SINCE
     }
 
     /// The error of a write that the group has not applied, or may not have.

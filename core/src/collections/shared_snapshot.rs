@@ -32,8 +32,6 @@ pub(super) struct Place {
     version: Option<Version>,
     /// What the collection is written by, as far as is shown.
     schemas: Arc<Schemas>,
-    /// The release of the rules by which the latest of it was applied.
-    release: u16,
     /// What is shown, once somebody has looked.
     view: Option<Seen>,
     shown: u64,
@@ -47,7 +45,6 @@ impl SharedSnapshot {
         Self {
             place: Mutex::new(Place {
                 schemas: machine.schemas().clone(),
-                release: machine.release(),
                 machine: Some(Box::new(machine)),
                 version: None,
                 view: None,
@@ -78,7 +75,6 @@ impl SharedSnapshot {
         let mut place = self.lock();
         place.version = version;
         place.shown += 1;
-        place.release = machine.release();
         if !Arc::ptr_eq(&place.schemas, machine.schemas()) {
             place.schemas = machine.schemas().clone();
         }
@@ -147,11 +143,6 @@ impl SharedSnapshot {
     /// What the collection is written by, as far as is shown. Waits for nothing.
     pub(super) fn schemas(&self) -> Arc<Schemas> {
         self.lock().schemas.clone()
-    }
-
-    /// The release of the rules by which what is shown was applied. Waits for nothing.
-    pub(super) fn release_of_rules(&self) -> u16 {
-        self.lock().release
     }
 
     /// What `look` makes of the machine and its version; `None` while commands are applied, and after a failure.

@@ -26,8 +26,6 @@ pub(crate) struct LocalIdentity {
 #[derive(Clone, Copy)]
 pub(super) struct Greeted {
     pub(super) incarnation: Incarnation,
-    /// The newest wire version that both ends understand.
-    pub(super) version: u16,
 }
 
 /// Says hello on the first stream of a connection and judges the peer's.
@@ -141,8 +139,6 @@ async fn hear<'a>(
         })?;
     let greeted = Greeted {
         incarnation: hello.incarnation,
-        // Where they have none in common the hello was refused.
-        version: (hello.versions.newest_common(WIRE_VERSIONS)).unwrap_or(WIRE_VERSIONS.min),
     };
     Ok((greeted, proved))
 }

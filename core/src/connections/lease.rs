@@ -116,11 +116,6 @@ impl Lease {
         self.0.greeted.incarnation
     }
 
-    /// The newest wire version that both ends understand.
-    pub(crate) fn version(&self) -> u16 {
-        self.0.greeted.version
-    }
-
     /// Closes the connection of a peer that has broken the protocol, and counts it.
     pub(crate) fn report_violation(&self, error: &LinkError) {
         let connection = self.connection();

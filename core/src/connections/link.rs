@@ -136,11 +136,6 @@ impl<P: Protocol> LinkSender<P> {
         self.lease.connection()
     }
 
-    /// The newest wire version that both ends understand.
-    pub(crate) fn version(&self) -> u16 {
-        self.lease.version()
-    }
-
     /// Which run of the peer is at the other end.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.lease.incarnation()

@@ -10,8 +10,7 @@ use smalti_base::id::{Digest, GroupId, UniqueId};
 use smalti_base::time::WallTime;
 use smalti_base::wire;
 use smalti_consensus::{
-    BACKUPS_SINCE, FrozenState, Outcome, RestoreError, RestoreOutcome, RestoreStep,
-    StateMachine as _, Version,
+    FrozenState, Outcome, RestoreError, RestoreOutcome, RestoreStep, StateMachine as _, Version,
 };
 use tokio::sync::oneshot;
 
@@ -149,11 +148,6 @@ pub enum BackupError {
     /// The state cannot be read back from the backup. Nothing was changed.
     #[error("the state cannot be read back from the backup: {0}")]
     Unreadable(String),
-    /// A member runs a version of Smalti that knows of no backups. Nothing was changed.
-    #[error(
-        "a member runs a version of Smalti that knows of no backups: upgrade all of them first"
-    )]
-    MembersTooOld,
     /// Somebody else puts a backup back, or the node was cut off for long. Nothing was changed.
     #[error("it was interrupted, and nothing was changed: try again")]
     Interrupted,
@@ -213,12 +207,9 @@ impl Groups {
     /// # Errors
     /// [`BackupError`].
     pub async fn restore(&self, group: GroupId, backup: &Backup) -> Result<Version, BackupError> {
-        let (status, may_write) = self.standing(group).ok_or(BackupError::NotAMember)?;
+        let (_, may_write) = self.standing(group).ok_or(BackupError::NotAMember)?;
         if !may_write {
             return Err(BackupError::ReadOnly);
-        }
-        if status.release < BACKUPS_SINCE {
-            return Err(BackupError::MembersTooOld);
         }
         let (machine, state) = (backup.about.machine, backup.state.clone());
         // Members that cannot read it would stop.
@@ -324,7 +315,7 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
                 Ok(RestoreOutcome::Done) => Ok(version),
                 Ok(RestoreOutcome::Interrupted) => Err(BackupError::Interrupted),
                 Ok(RestoreOutcome::Refused(why)) => Err(BackupError::Unreadable(why)),
-                Err(_) => Err(BackupError::MembersTooOld),
+                Err(_) => Err(BackupError::Unknown),
             },
             Some(Err(Outcome::GivenUp)) => {
                 Err(BackupError::Unavailable("it takes no commands".to_owned()))

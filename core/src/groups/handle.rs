@@ -113,12 +113,6 @@ impl<M: StateMachine> Group<M> {
         self.membership.begins().await
     }
 
-    /// Waits a moment before something is tried again, and notes when it has failed for the first time. Gives at once that there is no time left, once the
-    /// command timeout has passed since then.
-    pub(crate) async fn may_try_again(&self, failed_since: &mut Option<Instant>) -> bool {
-        self.membership.may_try_again(failed_since).await
-    }
-
     /// Looks whether all voters can read values in a command, which are written in `schema`, where those that are `present` are
     /// written in others.
     ///

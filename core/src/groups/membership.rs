@@ -25,9 +25,6 @@ use crate::watch;
 /// The most that waiting commands may count for together: so many of them, and so many KiB.
 pub(super) const BUDGET: usize = 65_536;
 
-/// The time until something is tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
-
 /// A group that the node is in, seen from outside its worker, which ends when this is dropped.
 pub(super) struct Membership {
     pub(super) group: GroupId,
@@ -74,18 +71,6 @@ impl Membership {
         self.knows_voters
             .fetch_or(is_in_time.is_some(), Ordering::Relaxed);
         is_in_time.is_some()
-    }
-
-    /// See [`Group::may_try_again`](super::Group::may_try_again).
-    pub(super) async fn may_try_again(&self, failed_since: &mut Option<Instant>) -> bool {
-        let runtime = self.tasks.runtime();
-        let now = runtime.now();
-        let next = now + RETRY_PAUSE;
-        if next > *failed_since.get_or_insert(now) + self.command_timeout {
-            return false;
-        }
-        runtime.sleep_until(next, "another try").await;
-        true
     }
 
     /// Sends commands that count for `cost`, once the budget allows it. `None`: the group has

@@ -17,8 +17,7 @@ use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 use smalti_base::{Machine, wire};
 use smalti_consensus::bonds::{
-    BondInfo, Bonds, Event, GROUPS_EXPORTER_LABEL, HEARD_SINCE, Input, LinkId, Output, Refusal,
-    Stats,
+    BondInfo, Bonds, Event, GROUPS_EXPORTER_LABEL, Input, LinkId, Output, Refusal, Stats,
 };
 use smalti_consensus::group::{Former, Reply};
 use smalti_consensus::keys::{GroupKey, WriteAccess};
@@ -304,7 +303,6 @@ impl Switchboard {
         let peer = link.peer();
         let lease = link.lease();
         let incarnation = lease.incarnation();
-        let is_listened_to = lease.version() >= HEARD_SINCE;
         let connection = lease.connection();
         let exporter = connection.export_keying_material(GROUPS_EXPORTER_LABEL, b"");
         let mut turn = self.turn();
@@ -328,7 +326,6 @@ impl Switchboard {
             incarnation,
             side,
             exporter,
-            is_listened_to,
         });
         drop(turn);
         ends.start(id, self, &self.0.tasks);

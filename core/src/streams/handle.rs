@@ -13,7 +13,7 @@ use smalti_base::wire::{Alpn, CloseCode, decode};
 use smalti_discovery::{LocalChange, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::{
-    BEGINNINGS_SINCE, Beginning, HANDSHAKE_LEN_MAX, Refusal, STREAMS_ALPN, Subscribe, SubscribeFrom,
+    Beginning, HANDSHAKE_LEN_MAX, Refusal, STREAMS_ALPN, Subscribe, SubscribeFrom,
 };
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -43,7 +43,7 @@ pub(crate) struct Subscriptions;
 impl Protocol for Subscriptions {
     const ALPN: Alpn = STREAMS_ALPN;
     const MESSAGE_LEN_MAX: usize = HANDSHAKE_LEN_MAX;
-    type Message = Subscribe;
+    type Message = SubscribeFrom;
 }
 
 /// Produces and consumes streams of messages. A clone is the same node's.
@@ -142,26 +142,6 @@ pub(super) fn name<D: Datum>(stream: StreamId) -> String {
     name.unwrap_or_else(|| stream.short())
 }
 
-/// What the peer asks for, and where it is to begin if it says so.
-async fn ask(
-    link: &mut Link<Subscriptions>,
-) -> Result<Option<(Subscribe, Option<Beginning>)>, LinkError> {
-    if link.lease().version() < BEGINNINGS_SINCE {
-        let subscribe = link.recv().await?;
-        return Ok(subscribe.map(|subscribe| (subscribe, None)));
-    }
-    let Some(frame) = link.recv_frame().await? else {
-        return Ok(None);
-    };
-    match decode(&frame) {
-        Ok(SubscribeFrom {
-            subscribe,
-            beginning,
-        }) => Ok(Some((subscribe, Some(beginning)))),
-        Err(error) => Err(link.violation(error.into())),
-    }
-}
-
 impl Streams {
     /// Ends all producers and consumers; completes when consumers elsewhere have taken what was queued for
     /// them.
@@ -249,11 +229,14 @@ impl Streams {
         let asked = self
             .0
             .tasks
-            .timeout(SUBSCRIBE_TIMEOUT, "what a peer wants", ask(&mut link))
+            .timeout(SUBSCRIBE_TIMEOUT, "what a peer wants", link.recv())
             .await;
         let peer = link.peer();
         let (lease, mut send, frames) = link.into_parts();
-        let (subscribe, beginning) = match asked {
+        let SubscribeFrom {
+            subscribe,
+            beginning,
+        } = match asked {
             Some(Ok(Some(asked))) => asked,
             // It has broken the protocol, or left: the link has dealt with that.
             Some(Err(_)) => return,
@@ -276,7 +259,7 @@ impl Streams {
             request.refuse(Refusal::UnknownStream, &self.0.tasks).await;
             return;
         };
-        if let Some(Beginning::State(asked)) = beginning
+        if let Beginning::State(asked) = beginning
             && produced.state != Some(asked)
         {
             request.refuse(Refusal::NoState, &self.0.tasks).await;
@@ -296,7 +279,7 @@ impl Streams {
             }
         }
         self.await_admission(&peer, &produced.admission).await;
-        let is_past = beginning.is_some_and(|it| it != Beginning::Now);
+        let is_past = beginning != Beginning::Now;
         if let Some(archive) = produced.archive.filter(|_| is_past) {
             let (opened, reason) = (archive.opened(), "files of a history");
             let opened = self.0.tasks.timeout(ADMISSION_TIMEOUT, reason, opened);

@@ -146,7 +146,7 @@ enum Past {
 struct Waiting {
     peer: PeerId,
     subscribe: Subscribe,
-    beginning: Option<Beginning>,
+    beginning: Beginning,
     verdict: oneshot::Sender<Verdict>,
 }
 
@@ -226,7 +226,6 @@ impl Host for Worker {
                     peer: request.peer,
                     request: request.subscribe.clone(),
                     accepted: self.accepts(&request.peer),
-                    knows_markers: request.beginning.is_some(),
                 };
                 self.requests.insert(id, request);
                 Some(input)
@@ -433,7 +432,7 @@ impl Worker {
             criteria,
             has_no_past: matches!(past, Past::Missing),
             folding: (self.core.folding.clone())
-                .filter(|_| matches!(beginning, Some(Beginning::State(_)))),
+                .filter(|_| matches!(beginning, Beginning::State(_))),
             counters,
             end,
             events: self.events.clone(),
@@ -451,14 +450,13 @@ impl Worker {
         &self,
         id: SubscriptionId,
         criteria: Option<&Criteria>,
-        beginning: Option<Beginning>,
+        beginning: Beginning,
         instance: UniqueId,
     ) -> Past {
         let core = &self.core;
-        let beginning = match beginning {
-            None | Some(Beginning::Now) => return Past::Unwanted,
-            Some(beginning) => beginning,
-        };
+        if beginning == Beginning::Now {
+            return Past::Unwanted;
+        }
         if let (Beginning::State(_), Some(_)) = (beginning, &core.folding) {
             // Its place follows from the state that it is sent.
             let now = WallTime::default();

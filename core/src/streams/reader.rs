@@ -12,7 +12,7 @@ use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
 use smalti_messaging::streams::{
-    BEGINNINGS_SINCE, Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Refusal, Reply, STREAMS_ALPN,
+    Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Refusal, Reply, STREAMS_ALPN,
     Subscribe, SubscribeFrom, Verdict,
 };
 use tokio::sync::mpsc;
@@ -142,10 +142,6 @@ impl Reader {
         .await;
         // So that the consumer knows where it stands, also where nothing follows.
         self.put(Segment::empty(accepted.next)).await;
-        if self.beginning != Beginning::Now && lease.version() < BEGINNINGS_SINCE {
-            // The producer does not know what was asked for.
-            self.tell(Event::Live(self.subscription.attempt)).await;
-        }
         let mut progress = Progress::new(accepted.next);
         let leave = self.subscription.leave.clone();
         let mut leave = pin!(leave.cancelled());
@@ -364,19 +360,11 @@ impl Reader {
         let stream = lease.connection().open().await?;
         let (mut send, recv): (Box<dyn SendStream>, Box<dyn RecvStream>) = stream;
         let mut frame = BytesMut::new();
-        let asked = if lease.version() < BEGINNINGS_SINCE {
-            if matches!(self.beginning, Beginning::State(_)) {
-                return Err(End::Refused(Refusal::NoState));
-            }
-            encode_frame(&self.subscribe, HANDSHAKE_LEN_MAX, &mut frame)
-        } else {
-            let asked = SubscribeFrom {
-                subscribe: self.subscribe.clone(),
-                beginning: self.beginning,
-            };
-            encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame)
+        let asked = SubscribeFrom {
+            subscribe: self.subscribe.clone(),
+            beginning: self.beginning,
         };
-        asked.map_err(LinkError::from)?;
+        encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
         write_all(&mut send, &mut frame.freeze()).await?;
         let mut frames = FrameReader::new(recv, FRAME_LEN_MAX);
         let reply = reply_of(&mut frames, lease).await?;

@@ -43,8 +43,8 @@ pub(super) enum Event {
 pub(super) struct Request {
     pub(super) peer: PeerId,
     pub(super) subscribe: Subscribe,
-    /// The requested start, or `None` if the consumer's wire version cannot specify one.
-    pub(super) beginning: Option<Beginning>,
+    /// The position at which the subscription starts.
+    pub(super) beginning: Beginning,
     pub(super) lease: Arc<Lease>,
     pub(super) answer: Answer,
     /// The stream half that the consumer finishes when it leaves.

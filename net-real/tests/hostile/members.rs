@@ -173,7 +173,6 @@ impl Attacker {
                 incarnation: Incarnation::from_bytes([1; 16]),
                 side: Side::Dialer,
                 exporter: exported.expect("the connection is up"),
-                is_listened_to: false,
             },
         ] {
             bonds.handle(now, input);

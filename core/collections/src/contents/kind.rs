@@ -55,8 +55,6 @@ pub struct By<'a> {
     pub(crate) schemas: &'a Schemas,
     pub(crate) writer: &'a Arc<Written>,
     pub(crate) ours: Fingerprint,
-    /// The release of the rules that are in force.
-    pub(crate) release: u16,
 }
 
 /// Why an item is not put to contents.
@@ -201,7 +199,6 @@ fn operations<O: Decode>(
 ) -> Result<Vec<O>, Unreadable> {
     let decode = |is_measured| {
         let mut from = Decoder::new(&command.operations, by.schemas, Some(by.writer));
-        from.release = by.release;
         from.is_measured = is_measured;
         from.order = (!is_measured).then(|| Order::of(contents));
         // An operation takes a byte at least, so no count makes this run for long.

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use smalti_consensus::{CONDITIONS_SINCE, RestoreError};
+use smalti_consensus::RestoreError;
 
 use super::kind::Kind;
 use super::{AnyChange, Probe};
@@ -164,9 +164,7 @@ impl Decode for MapOperation {
             3 => Self::Remove(only(from, key)?),
             4 => Self::RemoveMany(only(from, key)?),
             5 => Self::Clear,
-            // Members that know the first release alone refuse such a command. So do all others, until that release is not in
-            // force any more: else the two would hold different things.
-            6 if from.release >= CONDITIONS_SINCE => Self::Require {
+            6 => Self::Require {
                 key: field(from, key)?,
                 expected: field(from, value)?,
             },

@@ -84,9 +84,6 @@ pub enum Input {
         side: Side,
         /// Keying material of its connection under [`GROUPS_EXPORTER_LABEL`](super::GROUPS_EXPORTER_LABEL).
         exporter: [u8; 32],
-        /// The peer does the same with its end: so groups may [leave out heartbeats](Event::Heard) of their own. Since wire version
-        /// [`HEARD_SINCE`](super::HEARD_SINCE).
-        is_listened_to: bool,
     },
     /// The link that [`Output::Dial`] asked for cannot be had.
     DialFailed(PeerId),

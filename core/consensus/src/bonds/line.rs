@@ -59,7 +59,7 @@ impl Line {
             under_way: VecDeque::new(),
             sent_at: now,
             heard_at: now,
-            silence: Silence::default(),
+            silence: Silence::new(now),
             next_ping_at: now + first,
             answered_at: None,
             next_ping: 0,
@@ -82,15 +82,8 @@ impl Line {
         self.next_ping_at.min(self.gather_until).min(silent_at)
     }
 
-    /// Both ends listen to each other from now on, if they do at all.
-    pub(super) fn listen(&mut self, now: Instant, do_both: bool) {
-        if do_both {
-            self.silence.listen(now);
-        }
-    }
-
-    /// Whether the peer's node is heard; `None` where its silence would say nothing.
-    pub(super) const fn is_heard(&self) -> Option<bool> {
+    /// Whether the peer's node is responsive.
+    pub(super) const fn is_heard(&self) -> bool {
         self.silence.is_heard()
     }
 

@@ -267,14 +267,11 @@ impl Link {
     }
 
     fn tell_one_whether_heard(&self, group: GroupId, shared: &mut Shared) {
-        if let Some(is_heard) = self.line.is_heard() {
-            let peer = self.peer;
-            shared.event(Event::Heard {
-                group,
-                peer,
-                is_heard,
-            });
-        }
+        shared.event(Event::Heard {
+            group,
+            peer: self.peer,
+            is_heard: self.line.is_heard(),
+        });
     }
 
     /// Queues a message of this node. False where there is no bond.

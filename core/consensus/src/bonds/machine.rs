@@ -187,7 +187,7 @@ impl Bonds {
         id: LinkId,
         peer: PeerId,
         new: Candidate,
-        (exporter, is_listened_to): ([u8; 32], bool),
+        exporter: [u8; 32],
     ) {
         let local = self.shared.local;
         if peer == local || self.has_too_many_guests(peer) {
@@ -208,8 +208,7 @@ impl Bonds {
                 }),
                 Some(Verdict::RetireOld | Verdict::CloseOld) | None => {
                     peer.close_link(replaced, shared);
-                    let mut link = Link::new(now, id, peer.id, new, exporter, shared);
-                    link.line_mut().listen(now, is_listened_to);
+                    let link = Link::new(now, id, peer.id, new, exporter, shared);
                     peer.set_link(link);
                 }
             }
@@ -427,10 +426,9 @@ impl Machine for Bonds {
                 incarnation,
                 side,
                 exporter,
-                is_listened_to,
             } => {
                 let candidate = Candidate { incarnation, side };
-                self.link_opened(now, link, peer, candidate, (exporter, is_listened_to));
+                self.link_opened(now, link, peer, candidate, exporter);
             }
             Input::DialFailed(peer) => {
                 self.with_peer(now, peer, |peer, _| peer.dial_failed());

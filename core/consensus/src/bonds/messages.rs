@@ -16,9 +16,6 @@ pub const GROUPS_ALPN: Alpn = Alpn::new("/smalti/groups/1");
 /// The label under which the keying material of proofs is exported, with an empty context.
 pub const GROUPS_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-groups";
 
-/// The first wire version in which a node pings so often that its silence is told to groups, and in which groups may sleep.
-pub const HEARD_SINCE: u16 = 6;
-
 /// The longest payload of one message, in bytes.
 pub const PAYLOAD_LEN_MAX: usize = (16 << 20) + (128 << 10);
 

@@ -24,8 +24,8 @@ pub use config::{Config, ConfigError};
 pub use io::{BondInfo, BondState, Event, Input, LinkId, Loss, Output, Refusal, Stats};
 pub use machine::Bonds;
 pub use messages::{
-    FRAME_LEN_MAX, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, HEARD_SINCE, ITEMS_MAX, Item,
-    ItemError, PAYLOAD_LEN_MAX, decode,
+    FRAME_LEN_MAX, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item, ItemError,
+    PAYLOAD_LEN_MAX, decode,
 };
 pub use proof::Proof;
 

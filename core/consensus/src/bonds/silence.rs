@@ -12,10 +12,9 @@ use super::config::Config;
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
 /// The silences of one peer.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Silence {
-    /// `None` where it says nothing that the peer is silent.
-    is_heard: Option<bool>,
+    is_heard: bool,
     /// The longest one since then, and in the time before.
     longest: [Duration; 2],
     since: Instant,
@@ -23,29 +22,29 @@ pub(super) struct Silence {
 }
 
 impl Silence {
-    /// From now on it is told when the peer falls silent.
-    pub(super) const fn listen(&mut self, now: Instant) {
-        self.is_heard = Some(true);
-        self.since = now;
+    pub(super) const fn new(now: Instant) -> Self {
+        Self {
+            is_heard: true,
+            longest: [Duration::ZERO; 2],
+            since: now,
+            patience: Duration::ZERO,
+        }
     }
 
-    pub(super) const fn is_heard(&self) -> Option<bool> {
+    pub(super) const fn is_heard(&self) -> bool {
         self.is_heard
     }
 
     /// When a peer that was heard last at `heard_at` is taken for gone.
     pub(super) fn due_at(&self, heard_at: Instant) -> Instant {
         match self.is_heard {
-            Some(true) if !self.patience.is_zero() => heard_at + self.patience,
+            true if !self.patience.is_zero() => heard_at + self.patience,
             _ => Instant::FAR_FUTURE,
         }
     }
 
     /// The peer is heard after a silence of this length. Whether it was taken for gone.
     pub(super) fn ended(&mut self, now: Instant, silence: Duration, config: &Config) -> bool {
-        if self.is_heard.is_none() {
-            return false;
-        }
         if now.since(self.since) >= REMEMBERED_FOR {
             self.longest = [Duration::ZERO, self.longest[0]];
             self.since = now;
@@ -56,14 +55,14 @@ impl Silence {
         // Before the link is given up, and not between two pings that come as they should.
         let latest = (config.silence() / 2).max(usual * 2);
         self.patience = (longest * 5 / 2).min(latest);
-        self.is_heard.replace(true) == Some(false)
+        !std::mem::replace(&mut self.is_heard, true)
     }
 
     /// Whether the peer is to be taken for gone from now on.
     pub(super) fn begins(&mut self, now: Instant, heard_at: Instant) -> bool {
         let is_due = self.due_at(heard_at) <= now;
         if is_due {
-            self.is_heard = Some(false);
+            self.is_heard = false;
         }
         is_due
     }
@@ -83,10 +82,7 @@ mod tests {
             heartbeat_jitter: Duration::ZERO,
             ..Config::default()
         };
-        let (mut silence, mut now) = (Silence::default(), Instant::ZERO);
-        assert!(!silence.ended(now, ms(0), &config));
-        assert_eq!(silence.is_heard(), None);
-        silence.listen(now);
+        let (mut silence, mut now) = (Silence::new(Instant::ZERO), Instant::ZERO);
         // Each with the time after which the peer is missed from then on.
         let heard = [
             (ms(200), ms(625)),
@@ -101,7 +97,7 @@ mod tests {
         }
         assert!(silence.begins(now + ms(1_000), now));
         assert!(!silence.begins(now + ms(1_001), now), "it is told once");
-        assert_eq!(silence.is_heard(), Some(false));
+        assert!(!silence.is_heard());
         // It was no crash, and is not taken for one so soon again.
         now += ms(1_500);
         assert!(silence.ended(now, ms(1_500), &config));

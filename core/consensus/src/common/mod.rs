@@ -42,7 +42,7 @@ pub use outputs::{Outputs, OutputsBuilder};
 pub(crate) use remains::NAMED_MAX;
 pub use remains::{Part, Remains, Stalled};
 pub use restoring::{RestoreOutcome, RestoreStep};
-pub use rules::{BACKUPS_SINCE, CONDITIONS_SINCE, Difference, RULES_RELEASE, Rules, Terms};
+pub use rules::{Difference, RULES_RELEASE, Rules, Terms};
 pub use state_machine::{ApplyContext, FrozenState, RestoreError, StateMachine};
 pub use status::{Identity, Role, Status};
 pub(crate) use store::chunk_digest;

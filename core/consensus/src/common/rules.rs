@@ -27,15 +27,7 @@ pub struct Rules {
 
 /// The latest release of the rules that this version of the library knows. Raised with each change of what applying an entry does,
 /// and with each new kind of entry; the former rules stay for logs that have not come to the new ones.
-///
-/// 2: batches of a map may have [conditions](CONDITIONS_SINCE). 3: a [backup](BACKUPS_SINCE) can be put back.
 pub const RULES_RELEASE: u16 = 3;
-
-/// The first release in which a command of a collection may have conditions.
-pub const CONDITIONS_SINCE: u16 = 2;
-
-/// The first release in which a backup can be put back.
-pub const BACKUPS_SINCE: u16 = 3;
 
 impl Rules {
     /// Why a node with this state machine, which knows the rules up to release `knows`, cannot go by them.

@@ -113,7 +113,7 @@ impl Group {
         });
         let due: Vec<PeerId> = due.collect();
         #[cfg(feature = "testing")]
-        let due = crate::group::peers::in_any_order(&self.config, due);
+        let due = in_any_order(&self.config, due);
         for peer in due {
             self.say_hello(peer);
         }

@@ -14,10 +14,10 @@ use super::restoring::Restoring;
 use super::sessions::{Session, Sessions};
 use super::standing::Standing;
 use crate::{
-    Ancestor, ApplyContext, BACKUPS_SINCE, Batch, CommandsIter, Config, Configuration, Entry,
-    FrozenState, Generation, Index, Manifest, Outputs, OutputsBuilder, Owner, Payload, Position,
-    RULES_RELEASE, RestoreError, RestoreStep, Rules, Sequence, SessionId, Snapshot, StateMachine,
-    Weight, chunk_digest,
+    Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, Entry, FrozenState,
+    Generation, Index, Manifest, Outputs, OutputsBuilder, Owner, Payload, Position, RULES_RELEASE,
+    RestoreError, RestoreStep, Rules, Sequence, SessionId, Snapshot, StateMachine, Weight,
+    chunk_digest,
 };
 
 /// About so many bytes are in one chunk of a snapshot.
@@ -395,7 +395,7 @@ impl<S: StateMachine> Replica<S> {
                 expected,
             });
         }
-        let are_steps = context.release >= BACKUPS_SINCE && RestoreStep::are_in(&batch.commands);
+        let are_steps = RestoreStep::are_in(&batch.commands);
         if !are_steps {
             self.state.expect(batch.commands.label());
         }

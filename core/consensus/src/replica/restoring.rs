@@ -115,8 +115,8 @@ mod tests {
     use crate::replica::Replica;
     use crate::replica::apply::testing::{List, creation_by, entry, owner};
     use crate::{
-        BACKUPS_SINCE, Batch, Commands, CommandsBuilder, Config, Entry, FrozenState as _, Index,
-        Payload, Rules, Sequence,
+        Batch, Commands, CommandsBuilder, Config, Entry, FrozenState as _, Index, Payload, Rules,
+        Sequence,
     };
 
     /// A member by itself, and the batches of its session.
@@ -136,7 +136,7 @@ mod tests {
                 next: 1,
                 config,
             };
-            let rules = Rules::new(BACKUPS_SINCE, machine, &member.config);
+            let rules = Rules::new(crate::RULES_RELEASE, machine, &member.config);
             member.append(creation_by(&member.config).payload);
             member.append(Payload::Open(owner(1)));
             member.append(Payload::Rules(rules));

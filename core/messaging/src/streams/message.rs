@@ -37,9 +37,6 @@ pub struct Subscribe {
     pub criteria: Option<Criteria>,
 }
 
-/// The first wire version in which consumers say where to begin: they send [`SubscribeFrom`] in place of [`Subscribe`].
-pub const BEGINNINGS_SINCE: u16 = 5;
-
 /// What a consumer asks for, and where it is to begin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscribeFrom {

@@ -27,8 +27,7 @@ pub mod segment;
 
 pub use criteria::{Criteria, CriteriaError};
 pub use message::{
-    BEGINNINGS_SINCE, Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, Place,
-    ProducerInstance, REPLY_LEN_MAX, Refusal, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom,
-    Verdict,
+    Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, Place, ProducerInstance, REPLY_LEN_MAX,
+    Refusal, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, Verdict,
 };
 pub use smalti_base::backoff::{Backoff, BackoffError};

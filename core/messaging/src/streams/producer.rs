@@ -85,8 +85,6 @@ pub enum Input {
         request: Subscribe,
         /// Whether the application's predicates accept the peer.
         accepted: bool,
-        /// Whether the consumer understands what is said between segments to those who are sent what was kept.
-        knows_markers: bool,
     },
     /// A consumer is there that cannot read the messages, or not all of them.
     Differs {
@@ -214,7 +212,6 @@ struct Subscription {
     peer: PeerId,
     consumer: ConsumerNumber,
     criteria: Option<Criteria>,
-    knows_markers: bool,
 }
 
 /// A queue that is full.
@@ -278,14 +275,7 @@ impl Machine {
         self.config.max_consumers.min(CONSUMERS_MAX)
     }
 
-    fn subscribe(
-        &mut self,
-        id: SubscriptionId,
-        peer: PeerId,
-        request: &Subscribe,
-        accepted: bool,
-        knows_markers: bool,
-    ) {
+    fn subscribe(&mut self, id: SubscriptionId, peer: PeerId, request: &Subscribe, accepted: bool) {
         if let Err(refusal) = self.admit(request, accepted) {
             self.refuse(id, peer, refusal);
             return;
@@ -310,7 +300,6 @@ impl Machine {
             peer,
             consumer: request.consumer,
             criteria: request.criteria.clone(),
-            knows_markers,
         };
         self.by_consumer.insert(place, id);
         if is_full {
@@ -487,8 +476,7 @@ impl Machine {
 
     /// Whether a subscription can be sent what it misses later on.
     fn can_go_back(&self, id: SubscriptionId) -> bool {
-        let subscription = self.subscriptions.get(&id);
-        self.config.keeps_history && subscription.is_some_and(|it| it.knows_markers)
+        self.config.keeps_history && self.subscriptions.contains_key(&id)
     }
 
     fn end_if_drained(&mut self) {
@@ -511,9 +499,8 @@ impl smalti_base::Machine for Machine {
                 peer,
                 request,
                 accepted,
-                knows_markers,
             } => {
-                self.subscribe(id, peer, &request, accepted, knows_markers);
+                self.subscribe(id, peer, &request, accepted);
             }
             Input::Differs {
                 peer,
@@ -675,7 +662,6 @@ mod tests {
                 criteria: None,
             },
             accepted: true,
-            knows_markers: true,
         }
     }
 
@@ -938,26 +924,14 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_up_the_queue_is_sent_what_is_kept_if_it_knows_markers() {
+    fn a_slow_consumer_is_served_from_the_history() {
         let mut machine = machine(Config {
             keeps_history: true,
             ..Config::default()
         });
         handle(&mut machine, Instant::ZERO, ask(0, 1, 0));
-        let mut former = ask(1, 2, 0);
-        if let Input::Subscribe { knows_markers, .. } = &mut former {
-            *knows_markers = false;
-        }
-        handle(&mut machine, Instant::ZERO, former);
-        let outputs = watch(&mut machine, |_| vec![(0, 0), (1, 0)]);
-        let outputs: Vec<Output> = outputs.into_iter().map(|(_, output)| output).collect();
-        assert_eq!(
-            outputs[..2],
-            [
-                Output::GoBack(SubscriptionId(0)),
-                disconnect(1, CloseCode::STREAM_TOO_SLOW)
-            ]
-        );
+        let outputs = watch(&mut machine, |_| vec![(0, 0)]);
+        assert_eq!(outputs[0].1, Output::GoBack(SubscriptionId(0)));
     }
 
     #[test]

@@ -80,7 +80,6 @@ impl Case {
             incarnation: Incarnation::from_bytes([incarnation; 16]),
             side: Side::Acceptor,
             exporter,
-            is_listened_to: false,
         });
     }
 
@@ -92,7 +91,6 @@ impl Case {
             incarnation: Incarnation::from_bytes([1; 16]),
             side: Side::Dialer,
             exporter: EXPORTER,
-            is_listened_to: false,
         });
     }
 
@@ -765,7 +763,6 @@ fn secrets_do_not_show() {
         incarnation: Incarnation::from_bytes([1; 16]),
         side: Side::Dialer,
         exporter: EXPORTER,
-        is_listened_to: false,
     };
     let shown = format!("{joined:?} {opened:?}");
     assert!(

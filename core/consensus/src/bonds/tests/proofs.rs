@@ -38,7 +38,6 @@ fn proof_of_another_connection_is_refused(config: Config) {
         incarnation: Incarnation::from_bytes([1; 16]),
         side: Side::Dialer,
         exporter: [8; 32],
-        is_listened_to: false,
     });
     let offer = offer_to(&mut peer, LOCAL);
     let mut case = Case::of(LOCAL, config);

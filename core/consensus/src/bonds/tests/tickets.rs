@@ -95,7 +95,6 @@ fn is_let_in_by_its_ticket_alone(config: Config) {
             incarnation: Incarnation::from_bytes([1; 16]),
             side: Side::Dialer,
             exporter: EXPORTER,
-            is_listened_to: false,
         });
         let groups = [group(1)].into();
         peer.input(Input::Peer {

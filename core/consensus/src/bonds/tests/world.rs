@@ -552,7 +552,6 @@ impl World {
             incarnation: wire.incarnations[1 - end],
             side: [Side::Dialer, Side::Acceptor][end],
             exporter,
-            is_listened_to: true,
         };
         let index = wire.ends[end];
         self.input(index, opened);

@@ -56,7 +56,6 @@ impl Case {
             incarnation: Incarnation::from_bytes([1; 16]),
             side: Side::Acceptor,
             exporter: EXPORTER,
-            is_listened_to: false,
         });
         case
     }

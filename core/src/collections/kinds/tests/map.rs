@@ -103,27 +103,6 @@ proptest! {
 }
 
 #[test]
-fn conditions_are_refused_until_all_members_know_them() {
-    let batch = command::<Map<String, u16>>(&[
-        Operation::Require {
-            key: "a".to_owned(),
-            expected: None,
-        },
-        Operation::Insert("a".to_owned(), 1),
-    ]);
-    let mut machine = Machine::<Map<String, u16>>::default();
-    machine.machine.go_by(1);
-    assert_eq!(machine.apply(Index(1), &batch), Outcome::Malformed);
-    assert!(machine.contents().is_empty());
-    machine.machine.go_by(2);
-    assert!(matches!(
-        machine.apply(Index(2), &batch),
-        Outcome::Applied(_)
-    ));
-    assert_eq!(machine.apply(Index(3), &batch), Outcome::Unmet(0));
-}
-
-#[test]
 fn what_is_read_is_what_was_written() {
     let map: Map<String, i32> = holding([("a", 1), ("b", 2), ("c", 3)]).unwrap();
     assert_eq!((map.len(), map.is_empty()), (3, false));
