@@ -53,10 +53,37 @@ impl Backoff {
         self.max
     }
 
-    /// The delay after so many failures in a row, of which there is at least one.
+    /// Creates a backoff without jitter. `first` should be above zero and at most `max`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn exponential(first: Duration, max: Duration) -> Self {
+        Self {
+            first,
+            max,
+            jitter: 0.0,
+        }
+    }
+
+    /// Returns the delay after `doublings` doublings, without jitter.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn nth(&self, doublings: u32) -> Duration {
+        self.first
+            .saturating_mul(1 << doublings.min(31))
+            .min(self.max)
+    }
+
+    /// Returns the delay that follows `previous`, without jitter.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after(&self, previous: Duration) -> Duration {
+        previous.saturating_mul(2).clamp(self.first, self.max)
+    }
+
+    /// Returns the delay, with jitter, after `failures` consecutive failures (at least one).
+    #[doc(hidden)]
     pub fn delay(&self, failures: u32, rng: &mut ChaCha8Rng) -> Duration {
-        let doublings = failures.saturating_sub(1).min(31);
-        let full = self.first.saturating_mul(1 << doublings).min(self.max);
+        let full = self.nth(failures.saturating_sub(1));
         full.mul_f64(1.0 - self.jitter * rng.random::<f64>())
     }
 }
@@ -89,6 +116,17 @@ mod tests {
                 let delay = backoff.delay(failures, &mut rng);
                 assert!(delay <= full && delay >= full / 2, "{failures}: {delay:?}");
             }
+        }
+    }
+
+    #[test]
+    fn delays_without_jitter_double_up_to_the_cap() {
+        let backoff = Backoff::exponential(Duration::from_secs(1), Duration::from_secs(5));
+        let mut previous = Duration::ZERO;
+        for (doublings, seconds) in [(0, 1), (1, 2), (2, 4), (3, 5), (u32::MAX, 5)] {
+            previous = backoff.after(previous);
+            assert_eq!(previous, Duration::from_secs(seconds));
+            assert_eq!(backoff.nth(doublings), previous);
         }
     }
 

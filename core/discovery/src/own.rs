@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use smalti_base::backoff::Backoff;
 use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::{ADDRESSES_MAX, PeerAddr};
@@ -187,7 +188,8 @@ impl Own {
             }
             self.raise_at = now.max(self.raise_allowed_at);
             self.raise_allowed_at = self.raise_at + self.raise_backoff;
-            self.raise_backoff = (self.raise_backoff * 2).min(RAISE_BACKOFF_MAX);
+            self.raise_backoff = Backoff::exponential(RAISE_BACKOFF_MIN, RAISE_BACKOFF_MAX)
+                .after(self.raise_backoff);
         }
         Heard::Above {
             duplicate: self.is_duplicate(now, heard),

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
@@ -85,7 +86,7 @@ impl Connections {
                 },
             }
             if std::mem::replace(&mut has_asked, true) {
-                patience *= 2;
+                patience = Backoff::exponential(RELAY_AFTER, Duration::MAX).after(patience);
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use smalti_base::backoff::Backoff;
 use smalti_base::time::Duration;
 use smalti_discovery::tickets::{Expiration, Ticket};
 
@@ -75,7 +76,7 @@ where
                 runtime
                     .sleep_until(runtime.now() + pause, "renewal of a ticket")
                     .await;
-                pause = (pause * 2).min(RETRY_MAX);
+                pause = Backoff::exponential(RETRY_FIRST, RETRY_MAX).after(pause);
             }
         }
     });

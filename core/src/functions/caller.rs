@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::backoff::Backoff;
 use smalti_base::id::{Digest, FunctionId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::{Catalog, PeerEntry};
@@ -434,7 +435,7 @@ impl Pursuit<'_> {
         };
         let (tasks, pause) = (&core.functions.0.tasks, self.pause.min(left));
         let _ = tasks.timeout(pause, "pause before a call", newcomer).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        self.pause = Backoff::exponential(PAUSE_FIRST, PAUSE_MAX).after(self.pause);
         self.tried.clear();
         Ok(())
     }

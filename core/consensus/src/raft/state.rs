@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use smalti_base::backoff::Backoff;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
@@ -479,7 +480,7 @@ impl Raft {
         // another. Longer each time: answers may take their time.
         let soon = self.config.heartbeat_interval / 2;
         if let Some(rounds) = self.rounds
-            && let soon = soon.saturating_mul(1 << rounds.min(16))
+            && let soon = Backoff::exponential(soon, base).nth(rounds)
             && soon < base
         {
             (base, jitter) = (soon, soon);

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
@@ -281,7 +282,7 @@ impl Seeds {
                     continue;
                 }
             };
-            seed.backoff = (seed.backoff * 2).min(longest);
+            seed.backoff = Backoff::exponential(BACKOFF_MIN, longest).after(seed.backoff);
         }
         self.seeds.retain(|seed| seed.until != Until::Now);
         self.seeds_at = earliest(self.seeds.iter().map(|seed| seed.next_at));
@@ -302,7 +303,8 @@ impl Seeds {
             .and_then(|position| self.lost.remove(position))
             .map(|mut lost| {
                 lost.next_at = ctx.now + ctx.jittered(lost.backoff, 0.5);
-                lost.backoff = (lost.backoff * 2).min(LOST_BACKOFF_MAX);
+                lost.backoff =
+                    Backoff::exponential(BACKOFF_MIN, LOST_BACKOFF_MAX).after(lost.backoff);
                 let address = lost.address.clone();
                 self.lost.push_back(lost);
                 address

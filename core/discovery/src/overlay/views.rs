@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 
+use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
@@ -53,6 +54,7 @@ pub(in super::super) struct Views {
     deadlines: VecDeque<(Instant, PeerId)>,
     seeds: Seeds,
     repair_at: Instant,
+    /// The previous delay between repairs, or zero if the backoff was reset.
     repair_backoff: Duration,
     shuffle_at: Instant,
     changes: VecDeque<Change>,
@@ -95,7 +97,7 @@ impl Views {
             passive: Vec::new(),
             deadlines: VecDeque::new(),
             repair_at: Instant::FAR_FUTURE,
-            repair_backoff: REPAIR_BACKOFF_MIN,
+            repair_backoff: Duration::ZERO,
             // Drawn when the first neighbour is there.
             shuffle_at: Instant::FAR_FUTURE,
             changes: VecDeque::new(),
@@ -154,7 +156,7 @@ impl Views {
     /// A peer is known that was not.
     pub(in super::super) fn discovered(&mut self, now: Instant) {
         if self.active.len() < ACTIVE_MAX / 2 {
-            self.repair_backoff = REPAIR_BACKOFF_MIN;
+            self.repair_backoff = Duration::ZERO;
             self.repair_at = self.repair_at.min(now + REPAIR_DELAY);
         }
     }
@@ -506,9 +508,9 @@ impl Views {
             2 | 3 => Duration::from_secs(8),
             _ => Duration::from_secs(30),
         };
-        self.repair_backoff = self.repair_backoff.min(longest);
+        self.repair_backoff =
+            Backoff::exponential(REPAIR_BACKOFF_MIN, longest).after(self.repair_backoff);
         self.repair_at = ctx.now + ctx.jittered(self.repair_backoff, 0.5);
-        self.repair_backoff *= 2;
     }
 
     fn candidate(&mut self, ctx: &mut Context<'_>) -> Option<PeerAddr> {
@@ -587,7 +589,7 @@ impl Views {
         self.passive.retain(|other| other.id != peer);
         self.seeds.reached(&peer);
         self.changes.push_back(Change::Up(peer));
-        self.repair_backoff = REPAIR_BACKOFF_MIN;
+        self.repair_backoff = Duration::ZERO;
         if self.active.len() < ACTIVE_MAX {
             self.repair_soon(ctx);
         } else {
@@ -602,7 +604,7 @@ impl Views {
     fn deactivate(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {
         self.active.retain(|other| other != peer);
         self.changes.push_back(Change::Down(*peer));
-        self.repair_backoff = REPAIR_BACKOFF_MIN;
+        self.repair_backoff = Duration::ZERO;
         self.repair_at = Instant::FAR_FUTURE;
         self.repair_soon(ctx);
     }

@@ -434,8 +434,8 @@ impl Machine {
         let shown = self.holders.get(&peer).map(|it| it.classes.values());
         let mut shown = shown.into_iter().flatten().flat_map(|it| &it.shown);
         if shown.any(|(_, tickets)| !tickets.is_empty()) {
-            let pause = JUDGE_AGAIN_FIRST * (1 << standing.refusals.min(6));
-            let again_at = now + pause.min(JUDGE_AGAIN_MAX);
+            let backoff = Backoff::exponential(JUDGE_AGAIN_FIRST, JUDGE_AGAIN_MAX);
+            let again_at = now + backoff.nth(standing.refusals);
             standing.refusals = standing.refusals.saturating_add(1);
             standing.again_at = Some(again_at);
             self.deadlines.insert((again_at, peer));

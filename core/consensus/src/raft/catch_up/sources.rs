@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
@@ -292,7 +293,7 @@ impl Sources {
         };
         source.requests.retain(|request| request.what != what);
         // A source that was too slow is given more time.
-        let patience = timeout * (1 << source.failures.min(2));
+        let patience = Backoff::exponential(timeout, timeout * 4).nth(source.failures);
         source.requests.push(Request {
             what,
             deadline: Some(now + patience),
@@ -335,7 +336,8 @@ impl Sources {
             }
             if late {
                 source.failures = source.failures.saturating_add(1);
-                source.rests_until = Some(now + pause * (1 << source.failures.min(4)));
+                let backoff = Backoff::exponential(pause, pause * 16);
+                source.rests_until = Some(now + backoff.nth(source.failures));
             }
             let overdue = source.requests.len() - source.live().count();
             let mut excess = overdue.saturating_sub(OVERDUE_MAX);
