@@ -68,6 +68,7 @@ impl Metrics {
         self.connections.violations() + self.groups.violations()
     }
 
+    /// Records the address that the metrics server is bound to.
     pub(crate) fn are_served_at(&self, address: SocketAddr) {
         self.served_at.get_or_init(|| address);
     }

@@ -17,6 +17,7 @@ use super::renewal::{self, RenewalError};
 use super::wallet::{self, Audience, NotTaken, Wallet};
 use super::worker::Event as WorkerEvent;
 use crate::connections::{Connections, LinkError};
+use crate::runtime::Endpoint;
 use crate::task::Tasks;
 use crate::task::events::{EventsLagged, listen};
 use crate::watch;
@@ -299,6 +300,21 @@ impl Discovery {
             self.wallet().remove(ticket.class, |held| *held == ticket);
         }
         announced
+    }
+
+    /// Announces the addresses of `endpoint` whenever they change, until the node shuts down.
+    pub(crate) async fn announce_addresses(self, endpoint: Arc<dyn Endpoint>) {
+        loop {
+            endpoint.addresses_changed().await;
+            match self
+                .change(LocalChange::SetAddresses(endpoint.addresses()))
+                .await
+            {
+                Ok(()) => {}
+                Err(Error::ShuttingDown) => return,
+                Err(error) => tracing::warn!(%error, "new addresses cannot be announced"),
+            }
+        }
     }
 
     /// Has the catalog say which tickets there are.

@@ -1,34 +1,19 @@
 //! How a node is configured and started.
 
+mod start;
+
 use std::collections::BTreeSet;
-use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use smalti_base::id::{Digest, Incarnation, NetworkId, PeerId, SecretKey};
-use smalti_base::wire::NetworkSecret;
+use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_consensus::bonds;
-use smalti_discovery::{BootstrapPeer, ConfigBuilder, Identity, LocalChange, OneOrMany};
-use tokio::sync::mpsc;
+use smalti_discovery::{BootstrapPeer, ConfigBuilder, OneOrMany};
 
-use super::handle::{Error, Network, Parts};
-use crate::admin::inspection::{Inspected, Inspections};
-use crate::admin::operations::{Operations, Operators};
-use crate::admin::{inspection, operations};
-use crate::connections::{Connections, LocalIdentity, Protocols};
-use crate::discovery::known_peers::KnownPeers;
-use crate::discovery::wallet::Showing;
-use crate::discovery::{CatalogSync, Gossip, known_peers, wallet};
-use crate::functions::Calls;
-use crate::groups::{BondLinks, Creations, Foundation, SkippedEntries};
-use crate::network::{Backend, Provides, World};
-use crate::relays::{RelayMode, Relaying, Relays};
-use crate::runtime::{Both, DirectoryKeys, EndpointConfig, Nearby, Presence, Runtime};
-use crate::store::Store;
-use crate::streams::Subscriptions;
-use crate::task::Tasks;
-use crate::{discovery, functions, groups, relays, streams, tickets};
+use super::handle::{Error, Network};
+use super::{Backend, Provides, World};
+use crate::relays::RelayMode;
 
 /// Configures a node. What is not set keeps its default.
 #[derive(Clone)]
@@ -224,277 +209,25 @@ impl NetworkBuilder {
     /// [`Error`] where the configuration makes no sense, the data directory cannot be used, or no address can
     /// be bound.
     pub async fn build_on(self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
-        let mut config = self.discovery.with_bootstrap(self.bootstrap).build()?;
-        self.bonds.validate()?;
-        let bootstrap = config.bootstrap.clone();
-        let lacks_address =
-            |peer: &BootstrapPeer| peer.addresses.is_empty() && peer.hosts.is_empty();
-        let searches_nearby = self.searches_nearby
-            && config.auto_bootstrap
-            && (bootstrap.is_empty() || bootstrap.iter().any(lacks_address));
-        if let (None, Some(peer)) = (
-            &self.network_secret,
-            bootstrap.iter().find(|peer| peer.id.is_none()),
-        ) {
-            return Err(Error::BootstrapWithoutId(peer.clone()));
-        }
-        let is_key_fresh = self.secret_key.is_none() && self.data_dir.is_none();
-        let mut is_key_new = self.is_key_new || self.secret_key.is_none();
-        let tasks = Tasks::new(runtime.clone());
-        let (secret_key, store, disk) = match self.data_dir {
-            Some(directory) => {
-                let (network, given) = (self.network, self.secret_key);
-                let opened = runtime.open_store(directory, network, given).await?;
-                let store = Store::new(&tasks, opened.storage);
-                is_key_new &= opened.is_new;
-                config.remembered = known_peers::read(&*runtime, opened.disk.clone()).await;
-                (opened.secret_key, Some(store), Some(opened.disk))
+        let prometheus_addr = self.prometheus_addr;
+        let network = Network::assemble(self.start(runtime.clone()).await?);
+        let Some(address) = prometheus_addr else {
+            return Ok(network);
+        };
+        match runtime
+            .serve_metrics(address, network.metrics().clone())
+            .await
+        {
+            Ok((address, serving)) => {
+                network.metrics().are_served_at(address);
+                network.tasks().spawn("serve metrics", serving);
+                Ok(network)
             }
-            None => {
-                let fresh = || SecretKey::from_bytes(runtime.seed("secret key"));
-                (self.secret_key.unwrap_or_else(fresh), None, None)
-            }
-        };
-        // Without one of its own the node is in an open network.
-        let accepted = self
-            .accepted_secrets
-            .iter()
-            .filter(|_| self.network_secret.is_some());
-        let secrets = self.network_secret.iter().chain(accepted);
-        let secrets: Vec<NetworkSecret> = secrets
-            .map(|text| NetworkSecret::new(text, self.network))
-            .collect();
-        let directory_keys = match self.uses_dht {
-            true => directory_keys(self.network, &secrets),
-            false => Vec::new(),
-        };
-        let incarnation = new_incarnation(&*runtime);
-
-        let mut protocols = Protocols::default();
-        let listeners = discovery::Listeners {
-            gossip: protocols.listen::<Gossip>(),
-            catalog: protocols.listen::<CatalogSync>(),
-        };
-        let subscriptions = protocols.listen::<Subscriptions>();
-        let bond_links = protocols.listen::<BondLinks>();
-        let creations = protocols.listen::<Creations>();
-        let inspections = protocols.listen::<Inspections>();
-        let operations = protocols.listen::<Operations>();
-        let showing = protocols.listen::<Showing>();
-        let calls = protocols.listen::<Calls>();
-        let relaying = self.relays.then(|| protocols.listen::<Relaying>());
-        let is_everywhere = self
-            .addresses
-            .iter()
-            .all(|address| address.ip().is_unspecified());
-        let endpoint = runtime
-            .bind(EndpointConfig {
-                secret_key: secret_key.clone(),
-                addresses: self.addresses,
-                protocols: protocols.names(),
-            })
-            .await;
-        let bound = endpoint.map_err(Error::from).and_then(|endpoint| {
-            let presence = Presence {
-                network: self.network,
-                peer: secret_key.peer_id(),
-                addresses: endpoint.addresses(),
-                is_everywhere,
-            };
-            let nearby = search(&*runtime, &presence, searches_nearby, directory_keys)?;
-            Ok((endpoint, nearby))
-        });
-        if let (Err(_), Some(store)) = (&bound, &store) {
-            // So that whoever tries again, elsewhere, finds the directory free.
-            store.close().await;
-        }
-        let (endpoint, nearby) = bound?;
-        let local = LocalIdentity {
-            peer: secret_key.peer_id(),
-            network: self.network,
-            incarnation,
-            secrets,
-        };
-        let (detours, to_find) = mpsc::unbounded_channel();
-        let connections =
-            Connections::start(tasks.clone(), endpoint.clone(), local, protocols, detours);
-        let identity = Identity {
-            network: self.network,
-            secret_key: secret_key.clone(),
-            incarnation,
-            addresses: endpoint.addresses(),
-            wall: runtime.wall(),
-        };
-        let departure_window = config.graceful_departure_window;
-        let remembered = config.remembered.clone();
-        let discovery = discovery::start(&tasks, &connections, listeners, identity, config);
-        let relays = Relays::new(
-            tasks.clone(),
-            connections.clone(),
-            discovery.clone(),
-            endpoint.clone(),
-            (self.relay_mode, self.relays),
-        );
-        tasks.spawn("find relays", relays.clone().answer(to_find));
-        if endpoint.ways().is_some() {
-            tasks.spawn("relays", relays.run());
-        }
-        if let Some(listener) = relaying {
-            let serving = relays::serve(tasks.clone(), endpoint.clone(), listener);
-            tasks.spawn("relay", serving);
-        }
-        let data_dir = disk.clone();
-        let skipped = SkippedEntries::read(runtime.clone(), disk.clone()).await;
-        let known_peers = disk.map(|disk| KnownPeers::start(&tasks, disk, remembered, &discovery));
-
-        let showing = wallet::serve(tasks.clone(), discovery.wallet().clone(), showing);
-        tasks.spawn("show tickets to peers", showing);
-        let gates = tickets::start(&tasks, &connections, &discovery);
-
-        let streams = streams::start(
-            &tasks,
-            &connections,
-            &discovery,
-            &gates,
-            data_dir,
-            subscriptions,
-        );
-        let functions = functions::start(functions::Foundation {
-            tasks: &tasks,
-            connections: &connections,
-            discovery: &discovery,
-            gates: &gates,
-            listener: calls,
-        });
-        let groups = groups::start(Foundation {
-            tasks: &tasks,
-            local: secret_key.peer_id(),
-            connections: &connections,
-            discovery: &discovery,
-            gates: &gates,
-            listener: bond_links,
-            creations,
-            is_known: !is_key_new,
-            store: store.clone(),
-            skipped,
-            bootstrap,
-            nearby,
-            departure_window,
-            bonds: self.bonds,
-        });
-
-        let inspected = Inspected {
-            discovery: discovery.clone(),
-            groups: groups.clone(),
-            streams: streams.clone(),
-            functions: functions.clone(),
-        };
-        tasks.spawn(
-            "answer inspections",
-            inspection::serve(tasks.clone(), inspected, inspections),
-        );
-
-        let operators = Operators {
-            are_all: self.operators.is_none() && connections.has_secret(),
-            named: Arc::new(self.operators.unwrap_or_default()),
-        };
-        tasks.spawn(
-            "answer operators",
-            operations::serve(tasks.clone(), groups.clone(), operators, operations),
-        );
-
-        let (changed, to_announce) = (endpoint.clone(), discovery.clone());
-        tasks.spawn("announce addresses", async move {
-            loop {
-                changed.addresses_changed().await;
-                let addresses = LocalChange::SetAddresses(changed.addresses());
-                match to_announce.change(addresses).await {
-                    Ok(()) => {}
-                    Err(discovery::Error::ShuttingDown) => return,
-                    Err(error) => tracing::warn!(%error, "new addresses cannot be announced"),
-                }
-            }
-        });
-        let network = Network::assemble(Parts {
-            network: self.network,
-            secret_key,
-            is_key_fresh,
-            endpoint,
-            connections,
-            discovery,
-            streams,
-            groups,
-            functions,
-            store,
-            known_peers,
-            tasks: tasks.clone(),
-            departure_window,
-        });
-        if let Some(address) = self.prometheus_addr {
-            let served = runtime.serve_metrics(address, network.metrics().clone());
-            match served.await {
-                Ok((address, serving)) => {
-                    network.metrics().are_served_at(address);
-                    tasks.spawn("serve metrics", serving);
-                }
-                Err(reason) => {
-                    network.shutdown().await;
-                    let reason = reason.to_string();
-                    return Err(Error::Metrics { address, reason });
-                }
-            }
-        }
-        Ok(network)
-    }
-}
-
-/// Begins to look for other nodes: in the local network, where that `is_nearby`, and in the public directory under each of `keys`.
-fn search(
-    runtime: &dyn Runtime,
-    presence: &Presence,
-    is_nearby: bool,
-    keys: Vec<DirectoryKeys>,
-) -> Result<Option<Box<dyn Nearby>>, Error> {
-    let mut all: Option<Box<dyn Nearby>> = None;
-    if is_nearby {
-        match runtime.search_nearby(presence.clone()) {
-            Ok(nearby) => all = Some(nearby),
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
             Err(error) => {
-                tracing::warn!(%error, "nodes in the local network cannot be looked for: others find this one only where it is their bootstrap peer");
+                network.shutdown().await;
+                let reason = error.to_string();
+                Err(Error::Metrics { address, reason })
             }
         }
     }
-    for keys in keys {
-        let directory = runtime.search_directory(presence.clone(), keys);
-        let directory = directory.map_err(|error| Error::Directory(error.to_string()))?;
-        all = Some(match all {
-            Some(others) => Box::new(Both(others, directory)),
-            None => directory,
-        });
-    }
-    Ok(all)
-}
-
-/// By what the node knows the entries of its network: one key for each secret that nodes may have while it is changed.
-fn directory_keys(network: NetworkId, secrets: &[NetworkSecret]) -> Vec<DirectoryKeys> {
-    let known = secrets
-        .iter()
-        .map(|secret| secret.derive("smalti 1 directory"));
-    let open = secrets.is_empty().then(<[u8; 32]>::default);
-    let keys = known.chain(open).map(|known| {
-        let parts = [network.as_bytes(), &known[..]];
-        let key = |purpose| *Digest::of(purpose, &parts).as_bytes();
-        DirectoryKeys {
-            signing: key("directory signing key 1"),
-            sealing: key("directory sealing key 1"),
-        }
-    });
-    keys.collect()
-}
-
-fn new_incarnation(runtime: &dyn Runtime) -> Incarnation {
-    let mut bytes = [0; 16];
-    bytes.copy_from_slice(&runtime.seed("incarnation")[..16]);
-    Incarnation::from_bytes(bytes)
 }

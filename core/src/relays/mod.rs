@@ -14,15 +14,20 @@ mod server;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::wire::Alpn;
 use smalti_discovery::paths::{RELAY_ALPN, Route};
+use tokio::sync::mpsc;
 
-pub(super) use self::client::Relays;
-pub(super) use self::server::serve;
+use self::client::Relays;
 use crate::connections::link::Protocol;
+use crate::connections::{Connections, Detour, Listener};
+use crate::discovery::Discovery;
+use crate::runtime::Endpoint;
+use crate::task::Tasks;
 
 /// The protocol between relays and the nodes that they relay for.
 pub(crate) struct Relaying;
@@ -76,5 +81,34 @@ impl RelayMode {
             Self::Only(relays) => relays.contains(relay),
             Self::Disabled => false,
         }
+    }
+}
+
+/// Starts the relay client and, if there is a `listener`, the relay server.
+pub(crate) fn start(
+    tasks: &Tasks,
+    connections: &Connections,
+    discovery: &Discovery,
+    endpoint: &Arc<dyn Endpoint>,
+    mode: RelayMode,
+    listener: Option<Listener<Relaying>>,
+    unreachable: mpsc::UnboundedReceiver<Detour>,
+) {
+    let relays = Relays::new(
+        tasks.clone(),
+        connections.clone(),
+        discovery.clone(),
+        endpoint.clone(),
+        (mode, listener.is_some()),
+    );
+    tasks.spawn("find relays", relays.clone().answer(unreachable));
+    if endpoint.ways().is_some() {
+        tasks.spawn("relays", relays.run());
+    }
+    if let Some(listener) = listener {
+        tasks.spawn(
+            "relay",
+            server::serve(tasks.clone(), endpoint.clone(), listener),
+        );
     }
 }

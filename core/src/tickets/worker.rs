@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::gate::{Decisions, Gates, Validators};
 use super::validator::{Holder, InvalidTicket, TicketValidator};
-use crate::connections::Connections;
+use crate::connections::{Connections, Listener};
 use crate::discovery::{Discovery, wallet};
 use crate::task::Tasks;
 use crate::task::driver::{Host, drive};
@@ -52,7 +52,14 @@ pub(crate) enum Event {
 }
 
 /// Starts to judge tickets. There is no gate yet.
-pub(crate) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discovery) -> Gates {
+pub(crate) fn start(
+    tasks: &Tasks,
+    connections: &Connections,
+    discovery: &Discovery,
+    listener: Listener<wallet::Showing>,
+) -> Gates {
+    let showing = wallet::serve(tasks.clone(), discovery.wallet().clone(), listener);
+    tasks.spawn("show tickets to peers", showing);
     let (events, queue) = mpsc::unbounded_channel();
     let rng = ChaCha8Rng::from_seed(tasks.runtime().seed("tickets"));
     let worker = Worker {

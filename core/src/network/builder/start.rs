@@ -1,0 +1,323 @@
+//! The startup sequence of a node.
+
+use std::io;
+use std::sync::Arc;
+
+use smalti_base::id::{Digest, Incarnation, NetworkId, SecretKey};
+use smalti_base::wire::NetworkSecret;
+use smalti_discovery::{BootstrapPeer, Config, Identity};
+use tokio::sync::mpsc;
+
+use super::NetworkBuilder;
+use crate::admin::inspection::Inspected;
+use crate::connections::{Connections, Listener, LocalIdentity, Protocols};
+use crate::discovery::known_peers::{self, KnownPeers};
+use crate::discovery::wallet::Showing;
+use crate::groups::{BondLinks, Creations, SkippedEntries};
+use crate::network::handle::{Error, Parts};
+use crate::relays::Relaying;
+use crate::runtime::{
+    Both, DirectoryKeys, Disk, Endpoint, EndpointConfig, Nearby, Presence, Runtime,
+};
+use crate::store::Store;
+use crate::task::Tasks;
+use crate::{admin, discovery, functions, groups, relays, streams, tickets};
+
+/// The node's key and, if the node has a data directory, its storage.
+struct LocalState {
+    secret_key: SecretKey,
+    /// No earlier run of the node has used this key.
+    is_key_new: bool,
+    store: Option<Store>,
+    disk: Option<Arc<dyn Disk>>,
+}
+
+/// The incoming links of each protocol.
+struct Listeners {
+    discovery: discovery::Listeners,
+    streams: Listener<streams::Subscriptions>,
+    bonds: Listener<BondLinks>,
+    creations: Listener<Creations>,
+    admin: admin::Listeners,
+    tickets: Listener<Showing>,
+    calls: Listener<functions::Calls>,
+    relay: Option<Listener<Relaying>>,
+}
+
+impl Listeners {
+    fn register(protocols: &mut Protocols, is_relay: bool) -> Self {
+        Self {
+            discovery: discovery::Listeners {
+                gossip: protocols.listen(),
+                catalog: protocols.listen(),
+            },
+            streams: protocols.listen(),
+            bonds: protocols.listen(),
+            creations: protocols.listen(),
+            admin: admin::Listeners {
+                inspections: protocols.listen(),
+                operations: protocols.listen(),
+            },
+            tickets: protocols.listen(),
+            calls: protocols.listen(),
+            relay: is_relay.then(|| protocols.listen()),
+        }
+    }
+}
+
+impl NetworkBuilder {
+    /// Opens the data directory, binds the socket, and starts each module after its dependencies.
+    pub(super) async fn start(self, runtime: Arc<dyn Runtime>) -> Result<Parts, Error> {
+        let mut config = self.validate()?;
+        let tasks = Tasks::new(runtime.clone());
+        let state = self.open_state(&tasks, &mut config).await?;
+        let secrets = self.derive_secrets();
+        let incarnation = new_incarnation(&*runtime);
+        let mut protocols = Protocols::default();
+        let listeners = Listeners::register(&mut protocols, self.relays);
+        let bound = self
+            .bind(&*runtime, &state.secret_key, &protocols, &config, &secrets)
+            .await;
+        if let (Err(_), Some(store)) = (&bound, &state.store) {
+            // Releases the data directory, so that the caller can retry with another address.
+            store.close().await;
+        }
+        let (endpoint, nearby) = bound?;
+
+        let local = LocalIdentity {
+            peer: state.secret_key.peer_id(),
+            network: self.network,
+            incarnation,
+            secrets,
+        };
+        let (detours, unreachable) = mpsc::unbounded_channel();
+        let connections =
+            Connections::start(tasks.clone(), endpoint.clone(), local, protocols, detours);
+        let identity = Identity {
+            network: self.network,
+            secret_key: state.secret_key.clone(),
+            incarnation,
+            addresses: endpoint.addresses(),
+            wall: runtime.wall(),
+        };
+        let departure_window = config.graceful_departure_window;
+        let (bootstrap, remembered) = (config.bootstrap.clone(), config.remembered.clone());
+        let discovery =
+            discovery::start(&tasks, &connections, listeners.discovery, identity, config);
+        relays::start(
+            &tasks,
+            &connections,
+            &discovery,
+            &endpoint,
+            self.relay_mode,
+            listeners.relay,
+            unreachable,
+        );
+        let skipped = SkippedEntries::read(runtime.clone(), state.disk.clone()).await;
+        let known_peers = state
+            .disk
+            .clone()
+            .map(|disk| KnownPeers::start(&tasks, disk, remembered, &discovery));
+        let gates = tickets::start(&tasks, &connections, &discovery, listeners.tickets);
+        let streams = streams::start(
+            &tasks,
+            &connections,
+            &discovery,
+            &gates,
+            state.disk,
+            listeners.streams,
+        );
+        let functions = functions::start(functions::Foundation {
+            tasks: &tasks,
+            connections: &connections,
+            discovery: &discovery,
+            gates: &gates,
+            listener: listeners.calls,
+        });
+        let groups = groups::start(groups::Foundation {
+            tasks: &tasks,
+            local: state.secret_key.peer_id(),
+            connections: &connections,
+            discovery: &discovery,
+            gates: &gates,
+            listener: listeners.bonds,
+            creations: listeners.creations,
+            is_known: !state.is_key_new,
+            store: state.store.clone(),
+            skipped,
+            bootstrap,
+            nearby,
+            departure_window,
+            bonds: self.bonds,
+        });
+        let inspected = Inspected {
+            discovery: discovery.clone(),
+            groups: groups.clone(),
+            streams: streams.clone(),
+            functions: functions.clone(),
+        };
+        admin::start(
+            &tasks,
+            &connections,
+            inspected,
+            self.operators,
+            listeners.admin,
+        );
+        tasks.spawn(
+            "announce addresses",
+            discovery.clone().announce_addresses(endpoint.clone()),
+        );
+        Ok(Parts {
+            network: self.network,
+            secret_key: state.secret_key,
+            is_key_fresh: self.secret_key.is_none() && self.data_dir.is_none(),
+            endpoint,
+            connections,
+            discovery,
+            streams,
+            groups,
+            functions,
+            store: state.store,
+            known_peers,
+            tasks,
+            departure_window,
+        })
+    }
+
+    /// Validates the settings and returns the discovery configuration.
+    fn validate(&self) -> Result<Config, Error> {
+        let config = self
+            .discovery
+            .clone()
+            .with_bootstrap(self.bootstrap.clone())
+            .build()?;
+        self.bonds.validate()?;
+        match config.bootstrap.iter().find(|peer| peer.id.is_none()) {
+            Some(peer) if self.network_secret.is_none() => {
+                Err(Error::BootstrapWithoutId(peer.clone()))
+            }
+            _ => Ok(config),
+        }
+    }
+
+    /// Opens the data directory, if any, and adds the peers of the previous run to `config`.
+    async fn open_state(&self, tasks: &Tasks, config: &mut Config) -> Result<LocalState, Error> {
+        let runtime = tasks.runtime();
+        let given = self.secret_key.clone();
+        let is_key_new = self.is_key_new || given.is_none();
+        let Some(directory) = self.data_dir.clone() else {
+            let generate = || SecretKey::from_bytes(runtime.seed("secret key"));
+            return Ok(LocalState {
+                secret_key: given.unwrap_or_else(generate),
+                is_key_new,
+                store: None,
+                disk: None,
+            });
+        };
+        let opened = runtime.open_store(directory, self.network, given).await?;
+        let store = Store::new(tasks, opened.storage);
+        config.remembered = known_peers::read(&**runtime, opened.disk.clone()).await;
+        Ok(LocalState {
+            secret_key: opened.secret_key,
+            is_key_new: is_key_new && opened.is_new,
+            store: Some(store),
+            disk: Some(opened.disk),
+        })
+    }
+
+    /// Returns the node's own secret followed by the accepted ones, or none in an open network.
+    fn derive_secrets(&self) -> Vec<NetworkSecret> {
+        let Some(own) = &self.network_secret else {
+            return Vec::new();
+        };
+        let secrets = std::iter::once(own).chain(&self.accepted_secrets);
+        secrets
+            .map(|text| NetworkSecret::new(text, self.network))
+            .collect()
+    }
+
+    /// Binds the endpoint and starts mDNS and DHT discovery if they are enabled.
+    async fn bind(
+        &self,
+        runtime: &dyn Runtime,
+        secret_key: &SecretKey,
+        protocols: &Protocols,
+        config: &Config,
+        secrets: &[NetworkSecret],
+    ) -> Result<(Arc<dyn Endpoint>, Option<Box<dyn Nearby>>), Error> {
+        let endpoint = runtime
+            .bind(EndpointConfig {
+                secret_key: secret_key.clone(),
+                addresses: self.addresses.clone(),
+                protocols: protocols.names(),
+            })
+            .await?;
+        let presence = Presence {
+            network: self.network,
+            peer: secret_key.peer_id(),
+            addresses: endpoint.addresses(),
+            is_everywhere: self.addresses.iter().all(|it| it.ip().is_unspecified()),
+        };
+        let lacks_address =
+            |peer: &BootstrapPeer| peer.addresses.is_empty() && peer.hosts.is_empty();
+        let is_nearby = self.searches_nearby
+            && config.auto_bootstrap
+            && (config.bootstrap.is_empty() || config.bootstrap.iter().any(lacks_address));
+        let keys = match self.uses_dht {
+            true => directory_keys(self.network, secrets),
+            false => Vec::new(),
+        };
+        Ok((endpoint, search(runtime, &presence, is_nearby, keys)?))
+    }
+}
+
+/// Starts mDNS discovery if `is_nearby` is set, and a DHT lookup for each of `keys`.
+fn search(
+    runtime: &dyn Runtime,
+    presence: &Presence,
+    is_nearby: bool,
+    keys: Vec<DirectoryKeys>,
+) -> Result<Option<Box<dyn Nearby>>, Error> {
+    let mut all: Option<Box<dyn Nearby>> = None;
+    if is_nearby {
+        match runtime.search_nearby(presence.clone()) {
+            Ok(nearby) => all = Some(nearby),
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
+            Err(error) => {
+                tracing::warn!(%error, "nodes in the local network cannot be looked for: others find this one only where it is their bootstrap peer");
+            }
+        }
+    }
+    for keys in keys {
+        let directory = runtime.search_directory(presence.clone(), keys);
+        let directory = directory.map_err(|error| Error::Directory(error.to_string()))?;
+        all = Some(match all {
+            Some(others) => Box::new(Both(others, directory)),
+            None => directory,
+        });
+    }
+    Ok(all)
+}
+
+/// Derives the DHT keys of the network, one pair for each secret that is valid during a rotation.
+fn directory_keys(network: NetworkId, secrets: &[NetworkSecret]) -> Vec<DirectoryKeys> {
+    let known = secrets
+        .iter()
+        .map(|secret| secret.derive("smalti 1 directory"));
+    let open = secrets.is_empty().then(<[u8; 32]>::default);
+    let keys = known.chain(open).map(|known| {
+        let parts = [network.as_bytes(), &known[..]];
+        let key = |purpose| *Digest::of(purpose, &parts).as_bytes();
+        DirectoryKeys {
+            signing: key("directory signing key 1"),
+            sealing: key("directory sealing key 1"),
+        }
+    });
+    keys.collect()
+}
+
+fn new_incarnation(runtime: &dyn Runtime) -> Incarnation {
+    let mut bytes = [0; 16];
+    bytes.copy_from_slice(&runtime.seed("incarnation")[..16]);
+    Incarnation::from_bytes(bytes)
+}
