@@ -78,6 +78,7 @@ impl From<DecodeError> for Unreadable {
 /// Where something is encoded to.
 #[derive(Debug)]
 pub struct Encoder {
+    /// The output so far.
     pub bytes: BytesMut,
     pub(super) purpose: Purpose,
 }
@@ -87,6 +88,7 @@ pub struct Encoder {
 pub enum Purpose {
     /// Writers ask for it. Elements are read back, and all values are written by one schema, this build's own where it is `None`.
     Operation {
+        /// The schema to encode values with, or `None` for the local schema.
         written: Option<Arc<Written>>,
         /// Where the values are.
         values: Vec<Range<usize>>,
@@ -95,17 +97,25 @@ pub enum Purpose {
     },
     /// An operation gives it, to one whose type has the schema `reader`. Values by others are noted.
     Reply {
+        /// The schema of the caller's value type.
         reader: Fingerprint,
+        /// The schema of the local value type.
         ours: Fingerprint,
+        /// The values that were written with another schema than `reader`.
         others: Vec<Other>,
     },
     /// It is a part of a snapshot. Each value has the number of its schema in front.
-    Item { ours: Option<u8> },
+    Item {
+        /// The number of the local schema, if the collection has one.
+        ours: Option<u8>,
+    },
     /// Nobody reads it. Its length is asked for.
     Weight,
     /// Nobody reads it. It is to be found out by which schemas there are values.
     Census {
+        /// The number of the local schema, if the collection has one.
         ours: Option<u8>,
+        /// The schema numbers that were found so far.
         found: BTreeSet<u8>,
     },
 }

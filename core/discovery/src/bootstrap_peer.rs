@@ -26,11 +26,13 @@ pub struct BootstrapPeer {
 
 impl BootstrapPeer {
     /// The peer, where its id is given.
+    #[doc(hidden)]
     pub fn peer(&self) -> Option<PeerAddr> {
         self.id.map(|id| self.with_id(id))
     }
 
     /// The same with the id that it has, or else with one that stands for whoever answers. Nobody has the key of that.
+    #[doc(hidden)]
     pub fn stand_in(&self) -> PeerAddr {
         self.peer().unwrap_or_else(|| {
             let address = self.to_string();
@@ -39,6 +41,8 @@ impl BootstrapPeer {
         })
     }
 
+    /// Returns the address of this peer, given its id.
+    #[doc(hidden)]
     pub fn with_id(&self, id: PeerId) -> PeerAddr {
         PeerAddr {
             id,

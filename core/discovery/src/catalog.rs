@@ -152,6 +152,7 @@ impl Catalog {
 
     /// Peers of which [`get`](Self::get) may give something else than `earlier` did, and few others. Takes time in
     /// proportion to what was changed since, where `earlier` is a former state of this catalog.
+    #[doc(hidden)]
     pub fn touched_since(&self, earlier: &Self) -> BTreeSet<PeerId> {
         let mut touched = BTreeSet::new();
         touched.extend(earlier.signed.diff(&self.signed).map(|item| peer_of(&item)));
@@ -180,6 +181,7 @@ impl Catalog {
     }
 
     /// Whether `peer` is hidden because its round-trip time is above `max_rtt`.
+    #[doc(hidden)]
     pub fn is_far(&self, peer: &PeerId) -> bool {
         self.max_rtt
             .is_some_and(|max| self.rtts.get(peer).is_some_and(|rtt| *rtt > max))

@@ -31,6 +31,7 @@ pub struct Config {
     pub bootstrap: Vec<BootstrapPeer>,
     /// Peers that the node knew when it last ran: it looks for them too until it has heard of them. They are no
     /// bootstrap peers: none of them decides who creates a group.
+    #[doc(hidden)]
     pub remembered: Vec<PeerAddr>,
     /// Tags that the node starts with. Default: none.
     pub tags: Vec<Tag>,

@@ -261,6 +261,7 @@ impl PeerEntry {
     }
 
     /// What the node says under this number. What is not there or cannot be read is the default.
+    #[doc(hidden)]
     pub fn extension<T: DeserializeOwned + Default>(&self, number: u16) -> T {
         let said = self.extensions().get(&number);
         let said = said.and_then(|bytes| wire::decode(bytes).ok());

@@ -28,6 +28,7 @@ pub struct Difference {
 impl Difference {
     /// Types that have no names, told apart by the digests of their schemas.
     #[must_use]
+    #[doc(hidden)]
     pub fn of_digests(there: Digest, here: Digest) -> Self {
         let schema = |digest: Digest| format!("schema {}", digest.short());
         Self {
@@ -49,6 +50,7 @@ impl Difference {
     }
 
     /// The same without endless texts, which may have come from another node.
+    #[doc(hidden)]
     pub fn shortened(mut self) -> Self {
         for text in [&mut self.path, &mut self.there, &mut self.here] {
             let end = (0..=TEXT_LEN_MAX.min(text.len())).rfind(|&i| text.is_char_boundary(i));

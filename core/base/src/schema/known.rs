@@ -90,8 +90,10 @@ pub fn filled<T: Serialize + DeserializeOwned + 'static>() -> &'static [Field] {
 #[derive(Clone, Copy, Debug)]
 pub struct TypeInfo {
     /// The schema of the type.
+    #[doc(hidden)]
     pub schema: &'static Schema,
     /// Gives the fields that it fills.
+    #[doc(hidden)]
     pub filled: fn() -> &'static [Field],
 }
 

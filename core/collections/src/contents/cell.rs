@@ -17,11 +17,13 @@ use crate::value::{AnyValue, Expected, ValueType};
 /// What a cell holds.
 #[derive(Clone)]
 pub struct Cell {
+    /// The current value.
     pub value: Option<AnyValue>,
     of: ValueType,
 }
 
 impl Cell {
+    /// Creates an empty collection.
     pub const fn new(of: ValueType) -> Self {
         Self { value: None, of }
     }

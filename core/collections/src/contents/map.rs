@@ -34,6 +34,7 @@ pub struct Map {
 pub type Entries<'a, E> = Box<dyn DoubleEndedIterator<Item = E> + Send + Sync + 'a>;
 
 impl Map {
+    /// Creates an empty collection.
     pub fn new(types: Types) -> Self {
         Self {
             entries: im::OrdMap::new(),
@@ -41,14 +42,17 @@ impl Map {
         }
     }
 
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
+    /// Looks up `key`.
     pub fn get(&self, key: &Probe<'_>) -> Option<&AnyValue> {
         self.entries.get(key)
     }
 
+    /// Returns an iterator over the elements, in order.
     pub fn iter(&self) -> Entries<'_, (&AnyKey, &AnyValue)> {
         Box::new(self.entries.iter())
     }
@@ -61,6 +65,7 @@ impl Map {
         Box::new(self.entries.range(range))
     }
 
+    /// Converts the collection into an iterator over its entries.
     pub fn into_entries(self) -> Entries<'static, (AnyKey, AnyValue)> {
         Box::new(self.entries.into_iter())
     }

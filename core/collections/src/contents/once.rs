@@ -16,10 +16,12 @@ use crate::value::{AnyValue, ValueType};
 pub struct Once(Cell);
 
 impl Once {
+    /// Creates an empty collection.
     pub const fn new(of: ValueType) -> Self {
         Self(Cell::new(of))
     }
 
+    /// Returns the value, if one was written.
     pub const fn value(&self) -> Option<&AnyValue> {
         self.0.value.as_ref()
     }

@@ -43,6 +43,7 @@ pub struct PriorityQueue {
 }
 
 impl PriorityQueue {
+    /// Creates an empty collection.
     pub fn new(types: Types) -> Self {
         Self {
             entries: im::OrdMap::new(),
@@ -52,14 +53,17 @@ impl PriorityQueue {
         }
     }
 
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
+    /// Returns the maximum number of entries, if there is one.
     pub const fn capacity(&self) -> Option<u64> {
         self.capacity
     }
 
+    /// Looks up `key`.
     pub fn get(&self, key: &Probe<'_>) -> Option<&(AnyKey, AnyValue)> {
         self.entries.get(key)
     }
@@ -69,10 +73,12 @@ impl PriorityQueue {
         Box::new(self.order.iter().filter_map(|place| self.entry(place)))
     }
 
+    /// Returns the entry with the lowest priority.
     pub fn min(&self) -> Option<(&AnyKey, &AnyKey, &AnyValue)> {
         self.entry(self.order.get_min()?)
     }
 
+    /// Returns the entry with the highest priority.
     pub fn max(&self) -> Option<(&AnyKey, &AnyKey, &AnyValue)> {
         self.entry(self.order.get_max()?)
     }
@@ -86,6 +92,7 @@ impl PriorityQueue {
         Some((priority, key, value))
     }
 
+    /// Converts the collection into an iterator over its entries.
     pub fn into_entries(self) -> Entries<'static, Entry> {
         let entries = self.entries;
         Box::new(self.order.into_iter().filter_map(move |(priority, key)| {

@@ -24,27 +24,33 @@ pub struct Set {
 }
 
 impl Set {
+    /// Creates an empty collection.
     pub fn new(item: KeyType) -> Self {
         let items = im::OrdSet::new();
         Self { items, item }
     }
 
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
+    /// Returns whether the set contains `item`.
     pub fn contains(&self, item: &Probe<'_>) -> bool {
         self.items.contains(item)
     }
 
+    /// Returns whether `other` contains every item of this set.
     pub fn is_subset(&self, other: &Self) -> bool {
         self.items.is_subset(&other.items)
     }
 
+    /// Returns an iterator over the elements, in order.
     pub fn iter(&self) -> Entries<'_, &AnyKey> {
         Box::new(self.items.iter())
     }
 
+    /// Converts the collection into an iterator over its items.
     pub fn into_items(self) -> Entries<'static, AnyKey> {
         Box::new(self.items.into_iter())
     }

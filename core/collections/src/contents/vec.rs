@@ -27,23 +27,28 @@ pub struct Vec {
 }
 
 impl Vec {
+    /// Creates an empty collection.
     pub fn new(item: ValueType) -> Self {
         let items = im::Vector::new();
         Self { items, item }
     }
 
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
+    /// Returns the item at `index`.
     pub fn get(&self, index: usize) -> Option<&AnyValue> {
         self.items.get(index)
     }
 
+    /// Returns an iterator over the elements, in order.
     pub fn iter(&self) -> Entries<'_, &AnyValue> {
         Box::new(self.items.iter())
     }
 
+    /// Converts the collection into an iterator over its items.
     pub fn into_items(self) -> Entries<'static, AnyValue> {
         Box::new(self.items.into_iter())
     }

@@ -18,7 +18,7 @@ use super::key::of_text;
 /// the verifier lets whoever has it test guesses. It must be another secret than the group's key, which readers know.
 ///
 /// ```
-/// use smalti_core::groups::{WriteKey, WriteVerifier};
+/// # use smalti_consensus::keys::{WriteKey, WriteVerifier};
 ///
 /// let key = WriteKey::new("7f83b1657ff1fc53b92dc18148a1d65dfc2d4b1fa3d677284addd200126d9069");
 /// // Readers are told this, in plain text if need be.

@@ -44,7 +44,7 @@ const STORED_BYTES_MAX: u64 = 1 << 30;
 ///
 /// ```
 /// use std::time::Duration;
-/// use smalti_core::streams::History;
+/// # use smalti_messaging::streams::history::History;
 ///
 /// let history = History::last(100_000)
 ///     .within(Duration::from_secs(3_600))
@@ -55,6 +55,7 @@ const STORED_BYTES_MAX: u64 = 1 << 30;
 #[must_use]
 pub struct History {
     /// What it is called on disk; `None` where it is in memory.
+    #[doc(hidden)]
     pub name: Option<String>,
     messages: u64,
     age: Duration,
@@ -73,6 +74,7 @@ impl History {
     }
 
     /// What is kept for those who were sent a state, until they have caught up.
+    #[doc(hidden)]
     pub const fn beside_a_state() -> Self {
         Self::last(1_000_000).max_bytes(BYTES_MAX / 4)
     }
@@ -101,6 +103,7 @@ impl History {
     }
 
     /// Whether the history can be called so on disk.
+    #[doc(hidden)]
     pub fn has_good_name(&self) -> bool {
         let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         self.name
@@ -157,6 +160,7 @@ impl Position {
     }
 
     /// The consumer now stands here with `producer`.
+    #[doc(hidden)]
     pub fn set(&mut self, producer: PeerId, place: Place) {
         self.0.insert(producer, place);
     }

@@ -268,6 +268,7 @@ pub struct DatumTooLarge {
 pub struct Header {
     /// The sequence number of its first message.
     pub first: u64,
+    /// The number of messages.
     pub count: u32,
     /// The producer's wall clock when it was begun.
     pub at: WallTime,

@@ -26,7 +26,7 @@ impl<T: Value> Cell<T> {
     }
 
     /// The value, as it was written.
-    pub fn into_any(self) -> Option<AnyValue> {
+    pub(crate) fn into_any(self) -> Option<AnyValue> {
         self.0.value.clone()
     }
 

@@ -77,7 +77,7 @@ impl<K: Key, V: Value> Map<K, V> {
     }
 
     /// All entries, with values as they were written.
-    pub fn into_any(self) -> impl Iterator<Item = (AnyKey, AnyValue)> {
+    pub(crate) fn into_any(self) -> impl Iterator<Item = (AnyKey, AnyValue)> {
         self.0.into_contents().into_entries()
     }
 

@@ -89,7 +89,7 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     }
 
     /// All entries, by ascending priority, with values as they were written.
-    pub fn into_any(self) -> impl Iterator<Item = AnyEntry> {
+    pub(crate) fn into_any(self) -> impl Iterator<Item = AnyEntry> {
         self.0.into_contents().into_entries()
     }
 

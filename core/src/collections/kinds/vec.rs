@@ -63,7 +63,7 @@ impl<T: Value> Vec<T> {
     }
 
     /// All items, by place, as they were written.
-    pub fn into_any(self) -> impl Iterator<Item = AnyValue> {
+    pub(crate) fn into_any(self) -> impl Iterator<Item = AnyValue> {
         self.0.into_contents().into_items()
     }
 

@@ -25,7 +25,7 @@ pub const CRITERIA_MAX: usize = 64;
 /// itself. What is not there, or is of another kind, satisfies no comparison.
 ///
 /// ```
-/// use smalti_core::streams::Criteria;
+/// # use smalti_messaging::streams::Criteria;
 ///
 /// let large_or_urgent = Criteria::field("amount").above(1_000) | Criteria::field("tags").is("urgent");
 /// let criteria = large_or_urgent & !Criteria::field("state").is("Cancelled");
