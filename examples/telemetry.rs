@@ -29,7 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("shop"));
     // The spans of Smalti have the level `debug`.
     let filter = EnvFilter::try_from_env("SMALTI_LOG")
-        .unwrap_or_else(|_| EnvFilter::new("info,smalti_core=debug"));
+        .unwrap_or_else(|_| EnvFilter::new("info,smalti=debug"));
     tracing_subscriber::registry()
         .with(filter)
         .with(spans)

@@ -13,6 +13,9 @@ const MADE: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "b
 /// Endings of the names of source files.
 const SOURCES: [&str; 4] = [".rs", ".toml", ".md", ".ci/run"];
 
+/// The folders in `core` that hold the sans-IO crates.
+const PROTOCOL_CRATES: [&str; 5] = ["base", "discovery", "messaging", "consensus", "collections"];
+
 #[derive(Clone)]
 struct File {
     /// From the root of the workspace.
@@ -70,22 +73,99 @@ fn lines_with(files: &[File], words: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn machines_know_nothing_of_workers_tasks_and_channels() {
-    let machines = files("core/src/protocol", &[".rs"]);
-    let words = ["crate::node", "tokio", "async ", "Mutex", "std::thread"];
-    assert_eq!(lines_with(&machines, &words), [""; 0]);
+fn protocol_crates_depend_on_no_async_runtime() {
+    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("the lock file exists");
+    // The lock file also lists dev-dependencies and optional ones, so the check is conservative.
+    let dependencies = |name: &str| -> Vec<String> {
+        let header = format!("\nname = \"{name}\"\n");
+        let packages = lock
+            .split("[[package]]")
+            .filter(|it| it.starts_with(&header));
+        let lines = packages.flat_map(str::lines);
+        let names = lines.filter_map(|line| line.strip_prefix(" \"")?.split([' ', '"']).next());
+        names.map(str::to_owned).collect()
+    };
+    let mut pending = PROTOCOL_CRATES
+        .map(|name| format!("smalti-{name}"))
+        .to_vec();
+    let mut reached = BTreeSet::new();
+    while let Some(name) = pending.pop() {
+        if reached.insert(name.clone()) {
+            pending.extend(dependencies(&name));
+        }
+    }
+    assert!(reached.contains("postcard"), "the lock file was not parsed");
+    reached.retain(|name| name.starts_with("tokio") || name.starts_with("futures"));
+    assert_eq!(reached, BTreeSet::new());
+}
+
+#[test]
+fn protocol_crates_contain_no_async_code() {
+    for name in PROTOCOL_CRATES {
+        let sources = files(&format!("core/{name}/src"), &[".rs"]);
+        assert_eq!(lines_with(&sources, &["async ", "std::thread"]), [""; 0]);
+    }
+}
+
+#[test]
+fn modules_of_core_import_only_from_lower_layers() {
+    const LAYERS: [&[&str]; 11] = [
+        &["network"],
+        &["admin", "metrics"],
+        &["leases"],
+        &["collections"],
+        &["groups", "streams", "functions"],
+        &["tickets", "relays"],
+        &["discovery"],
+        &["connections", "store"],
+        &["meters"],
+        &["task", "watch", "select"],
+        &["runtime"],
+    ];
+    let mut upward = Vec::new();
+    for (layer, modules) in LAYERS.iter().enumerate() {
+        let folders = modules
+            .iter()
+            .map(|module| (module, format!("core/src/{module}")));
+        for (module, folder) in folders.filter(|(_, folder)| root().join(folder).is_dir()) {
+            let forbidden = LAYERS[..=layer].concat().into_iter();
+            let forbidden =
+                forbidden.filter(|other| other != module && root_module(other) != *module);
+            let paths: Vec<String> = forbidden.map(|other| format!("crate::{other}::")).collect();
+            let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+            let mut sources = files(&folder, &[".rs"]);
+            sources.retain(|file| !file.path.contains("tests"));
+            for file in &mut sources {
+                let code = file.text.find("#[cfg(test)]\nmod tests {");
+                file.text.truncate(code.unwrap_or(file.text.len()));
+            }
+            // A public module may re-export the types that belong in its documentation.
+            let lines = lines_with(&sources, &paths).into_iter();
+            upward.extend(lines.filter(|line| !line.contains(": pub use ")));
+        }
+    }
+    assert_eq!(upward, [""; 0]);
+}
+
+/// Returns the module that defines `name`, which the crate root may re-export.
+fn root_module(name: &str) -> &str {
+    match name {
+        "metrics" => "admin",
+        "watch" | "select" => "task",
+        other => other,
+    }
 }
 
 #[test]
 fn raft_knows_neither_the_replica_nor_the_group() {
     for (folder, above) in [
-        ("consensus", &["raft", "replica", "group"][..]),
+        ("common", &["raft", "replica", "group"][..]),
         ("raft", &["replica", "group"]),
         ("replica", &["group"]),
     ] {
-        let sources = files(&format!("core/src/protocol/{folder}"), &[".rs"]);
+        let sources = files(&format!("core/consensus/src/{folder}"), &[".rs"]);
         for room in above {
-            let paths = [format!("protocol::{room}::"), format!("protocol::{{{room}")];
+            let paths = [format!("crate::{room}::"), format!("crate::{{{room}")];
             let paths = [paths[0].as_str(), &paths[1], &format!("super::{room}::")];
             assert_eq!(
                 lines_with(&sources, &paths),
@@ -96,10 +176,10 @@ fn raft_knows_neither_the_replica_nor_the_group() {
     }
 }
 
-/// The map at the top of `protocol/raft` leads from a section of the paper to functions and to a script.
+/// The map at the top of the `raft` module leads from a section of the paper to functions and to a script.
 #[test]
 fn the_map_of_raft_is_right() {
-    let sources = files("core/src/protocol/raft", &[".rs"]);
+    let sources = files("core/consensus/src/raft", &[".rs"]);
     let map = sources
         .iter()
         .find(|file| file.path.ends_with("raft/mod.rs"));
@@ -114,7 +194,7 @@ fn the_map_of_raft_is_right() {
             assert!(is_there, "the map names {function}, which is not there");
         }
         for script in names(row[4]) {
-            let path = format!("core/tests/raft/scripts/{script}.txt");
+            let path = format!("core/consensus/tests/raft/scripts/{script}.txt");
             assert!(
                 root().join(&path).is_file(),
                 "the map names {path}, which is not there"
@@ -130,7 +210,8 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 fn core_touches_neither_files_nor_sockets_nor_the_process() {
-    let core = files("core/src", &[".rs"]);
+    let mut core = files("core", &[".rs"]);
+    core.retain(|file| file.path.contains("/src/"));
     let std = ["std::fs", "std::process", "std::env"];
     let sockets = ["TcpStream", "TcpListener", "UdpSocket"];
     let tokio = ["tokio::net", "tokio::fs", "tokio::time", "tokio::runtime"];
@@ -234,7 +315,7 @@ fn links_of_the_pages_beside_the_code_lead_somewhere() {
 fn messages_that_the_book_explains_exist() {
     let page = "docs/src/troubleshooting.md";
     let page = fs::read_to_string(root().join(page)).expect("the page is there");
-    let sources = [files("core/src", &[".rs"]), files("net-real/src", &[".rs"])].concat();
+    let sources = [files("core", &[".rs"]), files("net-real", &[".rs"])].concat();
     let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
     let messages: Vec<&str> = headings.flat_map(names).collect();
     assert!(messages.len() > 5, "the page has messages for headings");

@@ -45,7 +45,7 @@ const LOG: &str = "debug";
 ///
 /// | variable of the environment | what is run |
 /// | --- | --- |
-/// | `SMALTI_SEED=17` | this seed alone, with a log, each line of which has the simulated time and the host; `SMALTI_LOG=smalti_core=info` says what is in it |
+/// | `SMALTI_SEED=17` | this seed alone, with a log, each line of which has the simulated time and the host; `SMALTI_LOG=smalti=info` says what is in it |
 /// | `SMALTI_REPLAY=FILE` | what is left of a failure, with a log as well |
 /// | `SMALTI_SEEDS=0..5000` | these seeds; a single number is how many |
 /// | `SMALTI_FOR=10m` | as many seeds as there is time for, in `s`, `m` or `h` |

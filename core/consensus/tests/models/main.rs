@@ -9,7 +9,7 @@
 //! are:
 //!
 //! ```console
-//! $ SMALTI_LARGE_MODELS=1 cargo test --release -p smalti-core --test models -- --nocapture
+//! $ SMALTI_LARGE_MODELS=1 cargo test --release -p smalti-consensus --test models -- --nocapture
 //! ```
 
 mod creating;

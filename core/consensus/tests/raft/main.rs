@@ -2,7 +2,7 @@
 //!
 //! One file of `scripts/SUBJECT/` is one test. It has blocks of commands, a line of four dashes, and the expected
 //! trace up to a blank line. A test fails where the trace is another, or where safety does not hold whatever the
-//! file expects. `SMALTI_REWRITE=1 cargo test -p smalti-core --test raft` writes the present traces into the files:
+//! file expects. `SMALTI_REWRITE=1 cargo test -p smalti-consensus --test raft` writes the present traces into the files:
 //! to be done only by whoever understands what has changed them.
 
 mod commands;
