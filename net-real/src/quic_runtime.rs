@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 use std::{fmt, io};
 
@@ -16,6 +16,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self as cryptography, cipher_suite, kx_group};
 use rustls::time_provider::DefaultTimeProvider;
 use smalti_base::id::{NetworkId, SecretKey};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Instant, WallTime};
 use smalti_consensus::StorageError;
 use smalti_core::discovery::HostAddr;
@@ -326,8 +327,7 @@ type Run = Box<dyn FnOnce() + Send>;
 /// those who wait for it learn that it never comes to its end.
 fn hand_over(run: Run, spawn: impl FnOnce(Run)) -> bool {
     let slot = Arc::new(Mutex::new(Some(run)));
-    let take =
-        |slot: &Mutex<Option<Run>>| slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let take = |slot: &Mutex<Option<Run>>| slot.lock().ignore_poison().take();
     let given = slot.clone();
     let run = Box::new(move || {
         if let Some(run) = take(&given) {

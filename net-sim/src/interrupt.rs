@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Write as _;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+
+use smalti_base::sync::IgnorePoison;
 
 /// So many seeds that have failed are named.
 const NAMED_MAX: usize = 10;
@@ -137,7 +139,7 @@ pub(crate) fn tell(line: &str) {
 
 /// Results are good enough to be told even after a panic.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use smalti_base::sync::IgnorePoison;
 use tracing_subscriber::EnvFilter;
 
 use crate::cluster::Fields;
@@ -67,7 +68,7 @@ struct Lines(Arc<Mutex<Vec<String>>>);
 
 impl Lines {
     fn take(&self, names: &Names) -> Vec<Line> {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.0.lock().ignore_poison();
         let first = lines.len().saturating_sub(LINES_MAX);
         let last = lines.drain(..).skip(first);
         last.filter_map(|line| parse(&names.put_into(&line)))
@@ -77,7 +78,7 @@ impl Lines {
 
 impl io::Write for Lines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.0.lock().ignore_poison();
         lines.push(String::from_utf8_lossy(line).into_owned());
         Ok(line.len())
     }

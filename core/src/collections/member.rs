@@ -1,6 +1,7 @@
 //! A collection as the state machine of a group.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::UniqueId;
@@ -66,13 +67,13 @@ impl Member {
     fn machine(&mut self, leave_view: bool) -> &mut Machine {
         let snapshot = &self.shared.snapshot;
         let machine = self.machine.get_mut();
-        let machine = machine.unwrap_or_else(PoisonError::into_inner);
+        let machine = machine.ignore_poison();
         machine.get_or_insert_with(|| snapshot.take(leave_view))
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Box<Machine>>> {
         // It is moved in and out, which does not panic.
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock().ignore_poison()
     }
 
     /// What `read` makes of the machine, wherever it is.

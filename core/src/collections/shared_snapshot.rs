@@ -7,7 +7,8 @@
 //! has the machine. A reader that looks then is given the view that was made before, if somebody has made
 //! one, and else waits until the machine is back.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use smalti_collections::{Machine, Schemas};
 use smalti_consensus::Version;
@@ -130,7 +131,7 @@ impl SharedSnapshot {
             }
             place.waiting += 1;
             let woken = self.back.wait(place);
-            place = woken.unwrap_or_else(PoisonError::into_inner);
+            place = woken.ignore_poison();
             place.waiting -= 1;
         }
     }
@@ -158,8 +159,7 @@ impl SharedSnapshot {
     }
 
     fn lock(&self) -> MutexGuard<'_, Place> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+        self.place.lock().ignore_poison()
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::PeerId;
 use smalti_base::wire::{HostAddr, PeerAddr};
@@ -100,8 +101,7 @@ impl AddressBook {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Known>> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 

@@ -85,16 +85,6 @@ impl<P: Protocol> Link<P> {
         self.receiver.recv().await
     }
 
-    /// The next frame as it came. See [`LinkReceiver::recv_frame`].
-    pub(crate) async fn recv_frame(&mut self) -> Result<Option<Bytes>, LinkError> {
-        self.receiver.recv_frame().await
-    }
-
-    /// Closes the connection of a peer that has broken the protocol. See [`LinkReceiver::violation`].
-    pub(crate) fn violation(&self, error: LinkError) -> LinkError {
-        self.receiver.violation(error)
-    }
-
     /// What keeps its connection.
     pub(crate) fn lease(&self) -> &Lease {
         &self.sender.lease

@@ -12,7 +12,8 @@ mod names;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 pub(crate) use address_book::AddressBook;
 pub(crate) use detour::Detour;
@@ -247,7 +248,7 @@ impl Connections {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         // Every change of the table is whole when the lock is released, also by a panic.
-        self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.table.lock().ignore_poison()
     }
 
     async fn dial(

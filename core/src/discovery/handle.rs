@@ -1,6 +1,7 @@
 //! The public handle of discovery.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::{PeerId, Tag};
@@ -81,7 +82,7 @@ impl Discovery {
 
     /// By how much this node's clock is behind those of most others, at least; zero where it is not.
     pub(crate) fn clock_behind(&self) -> Duration {
-        let news = *self.0.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let news = *self.0.clock.lock().ignore_poison();
         let now = self.0.tasks.runtime().now();
         let latest = news.filter(|(at, _)| now.since(*at) < CLOCK_NEWS_HOLD);
         latest.map_or(Duration::ZERO, |(_, behind)| behind)

@@ -11,9 +11,7 @@ pub(crate) mod wallet;
 mod worker;
 
 pub use handle::{CatalogWatch, Discovery, Error, Events};
-pub(crate) use links::Gossip;
 pub use renewal::RenewalError;
-pub(crate) use sessions::CatalogSync;
 pub use smalti_base::wire::{HostAddr, PeerAddr};
 pub use smalti_discovery::{
     BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryVersion, Event,

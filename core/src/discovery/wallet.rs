@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
@@ -149,11 +150,10 @@ impl Wallet {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<TicketClass, Vec<Held>>> {
-        // Every change is whole when the lock is released, also by a panic.
         self.0
             .tickets
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+            .ignore_poison()
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc};
+use smalti_base::sync::IgnorePoison;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
@@ -337,7 +338,7 @@ impl Worker {
             machine::Event::PeerDeparted(peer) => addresses.forget(*peer),
             machine::Event::ClockBehind { peers, at_least } => {
                 let now = self.receiving.runtime().now();
-                let mut clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut clock = self.clock.lock().ignore_poison();
                 *clock = Some((now, *at_least));
                 drop(clock);
                 tracing::warn!(

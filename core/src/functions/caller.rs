@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -462,8 +463,7 @@ impl Core {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 
     /// The types with which a peer serves the function, where it does. A node does not call itself.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::{Digest, FunctionId};
 use smalti_base::time::Duration;
@@ -152,9 +153,7 @@ impl Functions {
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {
-        // Every change is whole when the lock is released, also by a panic.
-        let registry = self.0.registry.lock();
-        registry.unwrap_or_else(PoisonError::into_inner)
+        self.0.registry.lock().ignore_poison()
     }
 
     /// Takes no more calls; completes when those that were begun are done.

@@ -4,7 +4,8 @@ use std::any::Any;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -428,9 +429,8 @@ where
     }
 
     fn outcomes<T>(&self, change: impl FnOnce(&mut Outcomes<Awaited>) -> T) -> T {
-        // Every change is whole when the lock is released, also by a panic.
         let outcomes = self.outcomes.lock();
-        change(&mut outcomes.unwrap_or_else(PoisonError::into_inner))
+        change(&mut outcomes.ignore_poison())
     }
 }
 

@@ -3,7 +3,8 @@
 
 use std::any::Any;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -35,14 +36,14 @@ pub(super) struct Digested(Mutex<Vec<(Index, Digest)>>);
 
 impl Digested {
     fn note(&self, digest: (Index, Digest)) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().ignore_poison();
         if all.last() != Some(&digest) {
             all.push(digest);
         }
     }
 
     pub(super) fn take(&self) -> Vec<(Index, Digest)> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.lock().ignore_poison())
     }
 }
 

@@ -1,7 +1,8 @@
 //! How a node has come from one generation of a group to another.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use super::event::{Discarded, Recovery};
 
@@ -48,8 +49,7 @@ impl GenerationChanges {
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::schema::Schema;
-use smalti_base::time::Instant;
 use smalti_consensus::{Config, Index, Position};
 use tracing::Instrument;
 

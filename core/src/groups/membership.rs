@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::GroupId;
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Duration;
 use smalti_consensus::{Commands, Config};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;

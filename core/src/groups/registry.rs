@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
@@ -403,9 +404,7 @@ impl Groups {
     }
 
     fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, Joined>> {
-        // Every change is whole when the lock is released, also by a panic.
-        let members = self.0.members.lock();
-        members.unwrap_or_else(PoisonError::into_inner)
+        self.0.members.lock().ignore_poison()
     }
 }
 

@@ -7,7 +7,8 @@
 //! in which it happened; see [`Inbox`] for what that asks of them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use rand::SeedableRng;
@@ -366,8 +367,7 @@ impl Switchboard {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock().ignore_poison()
     }
 
     fn turn(&self) -> Turn<'_> {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::FunctionId;
 use smalti_base::time::Duration;
@@ -64,7 +65,7 @@ type Metered = (Arc<str>, Arc<FunctionMeter>);
 impl FunctionMeters {
     /// That of a function, for all of this node that serve or call it.
     pub(crate) fn of(&self, function: FunctionId, served: Served) -> Arc<FunctionMeter> {
-        let mut meters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meters = self.0.lock().ignore_poison();
         if meters.len() >= FUNCTIONS_MAX && !meters.contains_key(&(function, served)) {
             return Arc::default();
         }
@@ -74,7 +75,7 @@ impl FunctionMeters {
     }
 
     pub(crate) fn read(&self) -> Vec<FunctionMetrics> {
-        let meters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let meters = self.0.lock().ignore_poison();
         let read = meters
             .iter()
             .map(|(&(function, served), (name, meter))| FunctionMetrics {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::StreamId;
 use smalti_base::time::Duration;
@@ -93,7 +94,7 @@ impl StreamMeters {
         name: &str,
         direction: Direction,
     ) -> Arc<StreamMeter> {
-        let mut meters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meters = self.0.lock().ignore_poison();
         if meters.len() >= STREAMS_MAX && !meters.contains_key(&(stream, direction)) {
             return Arc::default();
         }
@@ -103,7 +104,7 @@ impl StreamMeters {
     }
 
     pub(crate) fn read(&self) -> Vec<StreamMetrics> {
-        let meters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let meters = self.0.lock().ignore_poison();
         let read = meters
             .iter()
             .map(|(&(stream, direction), (name, meter))| StreamMetrics {

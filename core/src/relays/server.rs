@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha20Rng;
@@ -171,7 +172,7 @@ impl Server {
 
     /// The marks of both directions, and a secret.
     fn draw(&self) -> (Route, Route, [u8; 32]) {
-        let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = self.rng.lock().ignore_poison();
         let routes = (rng.next_u64() & ROUTE_MASK, rng.next_u64() & ROUTE_MASK);
         let mut secret = [0; 32];
         rng.fill_bytes(&mut secret);
@@ -179,7 +180,6 @@ impl Server {
     }
 
     fn clients(&self) -> MutexGuard<'_, BTreeMap<PeerId, Client>> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clients.lock().ignore_poison()
     }
 }

@@ -5,7 +5,8 @@
 //! that may block, and the group's.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::GroupId;
 use smalti_base::time::Instant;
@@ -188,7 +189,7 @@ impl WriteQueue {
 
     /// No code that can panic while it holds the lock leaves the state half changed.
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 }
 

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::schema::{Difference, Schema};
 use smalti_base::time::Duration;
-use smalti_base::wire::{Alpn, CloseCode, decode};
+use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::{LocalChange, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::{
@@ -23,7 +24,7 @@ use super::archive::{Archive, DataDir};
 use super::request::{Event, Request};
 use super::shared::Handle;
 use crate::connections::link::{Link, Protocol};
-use crate::connections::{Connections, LinkError, Listener};
+use crate::connections::{Connections, Listener};
 use crate::discovery::{Discovery, Error as DiscoveryError};
 use crate::meters::{Direction, StreamMeters, StreamMetrics};
 use crate::runtime::Disk;
@@ -170,11 +171,10 @@ impl Streams {
     }
 
     pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
-        // Every change is whole when the lock is released, also by a panic.
         self.0
             .registry
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+            .ignore_poison()
     }
 
     /// What was counted of the node's streams.

@@ -4,7 +4,8 @@
 //! control holds the producer back. Messages are decoded when the application takes them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 use std::task::{Context, Poll, Waker};
 
 use smalti_base::id::PeerId;
@@ -100,8 +101,7 @@ impl Inbox {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 
     /// The size of the segments that wait for the application, in bytes, about.

@@ -1,7 +1,8 @@
 //! The consumer's side of a subscription, and the events that a consumer's worker receives.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
@@ -63,7 +64,7 @@ impl Subscription {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, Option<Bytes>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 
     /// Returns a copy of the subscription for the messages of another run of the producer.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::{PeerId, StreamId};
 use smalti_discovery::PeerEntry;
@@ -45,7 +46,7 @@ struct States<S>(Mutex<BTreeMap<PeerId, Arc<S>>>);
 impl<S> States<S> {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Arc<S>>> {
         // Where the application's code has panicked, the view has ended, and what was there stays.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 

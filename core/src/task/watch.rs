@@ -16,7 +16,8 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use smalti_base::sync::IgnorePoison;
 
 use tokio::sync::Notify;
 
@@ -39,13 +40,12 @@ struct State<T> {
 }
 
 impl<T> Shared<T> {
-    // Every change is whole when the lock is released, also by a panic.
     fn read(&self) -> RwLockReadGuard<'_, State<T>> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read().ignore_poison()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State<T>> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write().ignore_poison()
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 use std::task::{Context, Poll, Waker};
 
 /// A value, and who is to be woken when it changes.
@@ -71,8 +72,7 @@ impl<T: Clone> Watched<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner<T>> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 

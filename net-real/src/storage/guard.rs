@@ -3,8 +3,9 @@
 use std::any::Any;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use smalti_base::sync::IgnorePoison;
 use smalti_consensus::StorageError;
 
 /// What the disk said first, where it failed. redb passes it on in one of many ways, or not at all.
@@ -88,5 +89,5 @@ fn message(panic: &(dyn Any + Send)) -> String {
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }

@@ -1,7 +1,7 @@
 //! The keys that sign tokens, and those that check them.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +14,7 @@ use ring::signature::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
 use smalti_base::id::{PeerId, SecretKey, Signature};
+use smalti_base::sync::IgnorePoison;
 use smalti_core::watch;
 
 use crate::quic_runtime::random_bytes;
@@ -408,15 +409,13 @@ impl KeySet {
     }
 
     fn change(&self, change: impl FnOnce(&mut Vec<VerifyingKey>)) {
-        // Every change is whole when the lock is released, also by a panic.
         let keys = self.0.keys.write();
-        change(&mut keys.unwrap_or_else(PoisonError::into_inner));
+        change(&mut keys.ignore_poison());
         self.0.changes.send_modify(|changes| *changes += 1);
     }
 
     pub(super) fn any(&self, is_good: impl FnMut(&VerifyingKey) -> bool) -> bool {
-        let keys = self.0.keys.read();
-        let keys = keys.unwrap_or_else(PoisonError::into_inner);
+        let keys = self.0.keys.read().ignore_poison();
         keys.iter().any(is_good)
     }
 

@@ -6,13 +6,14 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use quinn::{ConnectionId, ConnectionIdGenerator};
 use rustls::crypto::{CryptoProvider, SecureRandom};
 use rustls::time_provider::TimeProvider;
 use smalti_base::id::{Digest, PeerId, SecretKey};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, Ways};
 use smalti_discovery::paths::is_made_up;
@@ -382,7 +383,7 @@ fn interfaces_of(
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }
 
 fn endpoint_config(

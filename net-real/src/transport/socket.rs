@@ -4,11 +4,12 @@ use std::fmt;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
 use std::task::{Context, Poll, ready};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
+use smalti_base::sync::IgnorePoison;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::sync::Notify;
 
@@ -74,14 +75,12 @@ impl SharedSocket {
 
     /// The addresses of this machine at which packets have arrived, the first first.
     pub(super) fn in_use(&self) -> Vec<IpAddr> {
-        let in_use = self.in_use.read();
-        in_use.unwrap_or_else(PoisonError::into_inner).clone()
+        self.in_use.read().ignore_poison().clone()
     }
 
     /// Forgets those in use that `interfaces` have no more.
     pub(super) fn forget_gone(&self, interfaces: &[IpAddr]) {
-        let in_use = self.in_use.write();
-        let mut in_use = in_use.unwrap_or_else(PoisonError::into_inner);
+        let mut in_use = self.in_use.write().ignore_poison();
         in_use.retain(|ip| interfaces.contains(ip));
     }
 
@@ -92,14 +91,12 @@ impl SharedSocket {
         }
         for ip in packets.iter().filter_map(|packet| packet.dst_ip) {
             let ip = ip.to_canonical();
-            let in_use = self.in_use.read();
-            let in_use = in_use.unwrap_or_else(PoisonError::into_inner);
+            let in_use = self.in_use.read().ignore_poison();
             // Nearly always it is known.
             let is_known = in_use.contains(&ip) || in_use.len() >= ADDRESSES_MAX;
             drop(in_use);
             if !is_known && !ip.is_loopback() {
-                let in_use = self.in_use.write();
-                in_use.unwrap_or_else(PoisonError::into_inner).push(ip);
+                self.in_use.write().ignore_poison().push(ip);
                 self.in_use_changed.notify_one();
             }
         }
@@ -107,11 +104,11 @@ impl SharedSocket {
 
     /// Lets the socket go: from now on nothing is sent and nothing received.
     pub(super) fn release(&self) {
-        *self.inner.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.inner.write().ignore_poison() = None;
     }
 
     fn current(&self) -> RwLockReadGuard<'_, Option<Arc<dyn AsyncUdpSocket>>> {
-        self.inner.read().unwrap_or_else(PoisonError::into_inner)
+        self.inner.read().ignore_poison()
     }
 }
 

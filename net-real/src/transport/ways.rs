@@ -10,12 +10,13 @@ use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use rustls::crypto::SecureRandom;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_core::runtime::Ways;
 use smalti_discovery::paths::{
@@ -92,12 +93,11 @@ impl WaySocket {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Every change is whole when the lock is released, also by a panic.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().ignore_poison()
     }
 
     fn queue(&self) -> MutexGuard<'_, VecDeque<Packet>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock().ignore_poison()
     }
 
     fn number(&self) -> u64 {

@@ -1,9 +1,10 @@
 //! What one run knows: its hosts, its faults, its trace.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 
 use super::agreement::Agreement;
@@ -148,7 +149,7 @@ impl Run {
 
     /// A panic while the lock was held has failed the run; what it left is good enough for the report.
     pub(crate) fn lock(&self) -> MutexGuard<'_, RunState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 
     /// The same, unless somebody has it locked.

@@ -1,9 +1,10 @@
 //! `versions`: the application on each host is replaced by its next version, one host at a time and under load, then by the former
 //! one again, and by the next for good.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use smalti_base::sync::IgnorePoison;
 use smalti_core::Network;
 use smalti_core::groups::ConsensusConfig;
 use smalti_sim::faults::FaultPlan;
@@ -54,7 +55,7 @@ struct Shared(Arc<Mutex<Notes>>);
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Notes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 
     /// Runs the version that the host has now.

@@ -1,7 +1,9 @@
 //! The names that applications have made ids of, so that people are shown these and not digests.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use crate::sync::IgnorePoison;
 
 /// Names that are kept for as long as the process runs. Ids of further ones are shown by their digests.
 const NAMES_MAX: usize = 4_096;
@@ -16,7 +18,7 @@ pub(super) fn keep(name: &str) -> &'static str {
     if name.len() > NAME_LEN_MAX {
         return "";
     }
-    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut names = NAMES.lock().ignore_poison();
     if let Some(kept) = names.get(name) {
         return kept;
     }

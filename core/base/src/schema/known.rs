@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{OnceLock, PoisonError, RwLock};
+use std::sync::{OnceLock, RwLock};
 
 use bytes::BytesMut;
 use serde::Serialize;
@@ -16,6 +16,7 @@ use super::filled::{self, Field};
 use super::labels::Shifted;
 use super::shape::{Primitive, Schema, Shape};
 use super::tracer::{self, Traced};
+use crate::sync::IgnorePoison;
 use crate::wire::{self, DecodeError, EncodeError};
 
 /// So many values of each type are read back before they go anywhere.
@@ -127,14 +128,14 @@ fn known<T: Serialize + DeserializeOwned + 'static>() -> &'static Known {
 
 /// What is known of a type, from all threads. It is kept for ever: there are no more than the program has types.
 fn look_up(id: TypeId, find_out: fn() -> Known) -> &'static Known {
-    let all = ALL.read().unwrap_or_else(PoisonError::into_inner);
+    let all = ALL.read().ignore_poison();
     if let Some(known) = all.get(&id) {
         return known;
     }
     drop(all);
     // Another thread may do the same at this moment, and comes to the same.
     let known = find_out();
-    let mut all = ALL.write().unwrap_or_else(PoisonError::into_inner);
+    let mut all = ALL.write().ignore_poison();
     all.entry(id).or_insert_with(|| Box::leak(Box::new(known)))
 }
 

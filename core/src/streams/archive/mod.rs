@@ -13,7 +13,8 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use smalti_base::sync::IgnorePoison;
 
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::streams::ProducerInstance;
@@ -50,12 +51,12 @@ impl DataDir {
     pub(super) fn get(&self) -> Option<Arc<dyn Disk>> {
         self.0
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+            .ignore_poison()
             .clone()
     }
 
     pub(super) fn close(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock().ignore_poison() = None;
     }
 }
 

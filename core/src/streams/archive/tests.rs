@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex};
+use smalti_base::sync::IgnorePoison;
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
@@ -34,7 +35,7 @@ impl Memory {
         name: &str,
         then: impl FnOnce(&mut Stored) -> io::Result<T>,
     ) -> io::Result<T> {
-        let mut files = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.0.lock().ignore_poison();
         then(files.get_mut(name).ok_or(io::ErrorKind::NotFound)?)
     }
 

@@ -21,7 +21,8 @@ mod history_tests;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use smalti_base::sync::IgnorePoison;
 use std::task::{Context, Poll, Waker, ready};
 use std::vec;
 
@@ -147,7 +148,7 @@ impl Fanout {
     fn lock(&self) -> MutexGuard<'_, State> {
         // What a message's encoding left behind when it panicked is cut off before the next is written, or the segment
         // sealed. Every other change is whole.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 
     /// Encodes `message` into the queue. `force` takes it although the queue is full, for a `Sink` that has

@@ -3,9 +3,10 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Wake, Waker};
 
+use smalti_base::sync::IgnorePoison;
 use tokio::task::LocalSet;
 
 /// Most steps of a host have nothing for these tasks, and to look at them takes longer than all else. So they are polled only once woken.
@@ -62,7 +63,7 @@ impl Signal {
     }
 
     fn executor(&self) -> MutexGuard<'_, Waker> {
-        self.executor.lock().unwrap_or_else(PoisonError::into_inner)
+        self.executor.lock().ignore_poison()
     }
 }
 

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
+use smalti_base::sync::IgnorePoison;
 use smalti_consensus::raft::StoreImage;
 use smalti_consensus::{Entry, Recovered, Storage, StorageError, Write};
 use smalti_core::runtime::{Disk, OpenStore};
@@ -267,5 +268,5 @@ fn failure(error: &io::Error, doing: &'static str) -> StorageError {
 }
 
 pub(super) fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
+    kept.lock().ignore_poison()
 }

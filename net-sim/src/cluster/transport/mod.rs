@@ -7,12 +7,13 @@ mod ways;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker, ready};
 
 use endpoint::SimEndpoint;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_base::wire::Alpn;
 use smalti_core::runtime::{BindError, BoxFuture, Endpoint, EndpointConfig};
@@ -128,7 +129,7 @@ struct StreamWakers {
 
 impl Waiting {
     fn wakers(&self) -> MutexGuard<'_, StreamWakers> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+        self.streams.lock().ignore_poison()
     }
 
     fn wake_all(&self) {
@@ -152,7 +153,7 @@ impl Waiting {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().ignore_poison()
     }
 
     fn now(&self) -> Instant {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected,
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::schema::Schema;
 use crate::schema::shape::{Body, Name, Primitive, Shape, Type as NamedType};
+use crate::sync::IgnorePoison;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Type {
@@ -267,7 +268,7 @@ impl Serialize for Typed<'_> {
 fn names(names: impl Iterator<Item = &'static str>) -> &'static [&'static str] {
     static KEPT: Mutex<BTreeSet<&'static [&'static str]>> = Mutex::new(BTreeSet::new());
     let names: Vec<_> = names.collect();
-    let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut kept = KEPT.lock().ignore_poison();
     if let Some(names) = kept.get(&names[..]) {
         return names;
     }
