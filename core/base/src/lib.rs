@@ -18,4 +18,4 @@ pub mod wire;
 
 pub use machine::Machine;
 #[cfg(feature = "testing")]
-pub use mutants::{Mutant, assert_noticed};
+pub use mutants::{Mutant, MutantTest, assert_noticed};

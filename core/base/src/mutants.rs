@@ -445,9 +445,13 @@ impl Mutant {
     ];
 }
 
-/// Asserts that each test fails where its rule is broken; `breaking` makes what it is run with.
+/// A deliberate bug, and a test that must detect it when it runs with a configuration of type `C`.
 #[cfg(feature = "testing")]
-pub fn assert_noticed<C>(noticed_by: &[(Mutant, fn(C))], breaking: impl Fn(Mutant) -> C) {
+pub type MutantTest<C> = (Mutant, fn(C));
+
+/// Asserts that each test fails if its bug is enabled. `breaking` creates the configuration.
+#[cfg(feature = "testing")]
+pub fn assert_noticed<C>(noticed_by: &[MutantTest<C>], breaking: impl Fn(Mutant) -> C) {
     for (mutant, test) in noticed_by {
         let config = breaking(*mutant);
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(config)));

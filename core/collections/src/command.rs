@@ -148,7 +148,7 @@ impl Command {
     }
 
     /// The bytes of the operations.
-    pub const fn len(&self) -> usize {
+    pub const fn encoded_len(&self) -> usize {
         self.operations.len()
     }
 }

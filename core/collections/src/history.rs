@@ -75,6 +75,12 @@ pub struct History<T> {
     bytes: usize,
 }
 
+impl<T> Default for History<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl<T> History<T> {
     /// One of a collection to which nothing was applied yet.
     pub fn new() -> Self {

@@ -111,7 +111,7 @@ impl Machine {
             }
         };
         if matches!(outcome, Outcome::Applied(_)) {
-            let bytes = command.len() + COMMAND_OVERHEAD;
+            let bytes = command.encoded_len() + COMMAND_OVERHEAD;
             self.history.note(index, bytes, changes);
         }
         outcome

@@ -1,11 +1,11 @@
 //! A collection as the state machine of a group.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::UniqueId;
 use smalti_base::schema::TypeInfo;
+use smalti_base::sync::IgnorePoison;
 use smalti_collections::{Command, Frozen, Machine, Outcome, SchemaConflict};
 use smalti_consensus::{ApplyContext, LeadershipPreference, RestoreError, Version};
 
@@ -119,7 +119,7 @@ impl StateMachine for Member {
     }
 
     fn apply(&mut self, command: Command, context: ApplyContext) -> Outcome {
-        let machine = self.machine(command.len() >= LONG_COMMAND);
+        let machine = self.machine(command.encoded_len() >= LONG_COMMAND);
         let outcome = machine.apply(context.index, &command);
         if matches!(outcome, Outcome::Unordered) {
             tracing::warn!(

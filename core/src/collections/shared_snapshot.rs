@@ -8,8 +8,8 @@
 //! one, and else waits until the machine is back.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
+use smalti_base::sync::IgnorePoison;
 use smalti_collections::{Machine, Schemas};
 use smalti_consensus::Version;
 

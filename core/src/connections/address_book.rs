@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{HostAddr, PeerAddr};
 
 /// Addresses kept for one peer of each origin.

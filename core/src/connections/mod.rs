@@ -13,7 +13,6 @@ mod names;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 pub(crate) use address_book::AddressBook;
 pub(crate) use detour::Detour;
@@ -25,6 +24,7 @@ pub(crate) use lease::Lease;
 use smalti_base::crossing;
 use smalti_base::crossing::Verdict;
 use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, PeerAddr};
 use smalti_discovery::BootstrapPeer;

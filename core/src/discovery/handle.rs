@@ -1,10 +1,10 @@
 //! The public handle of discovery.
 
 use std::sync::{Arc, Mutex};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::{PeerId, Tag};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
 use smalti_discovery::tickets::{Marks, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass};

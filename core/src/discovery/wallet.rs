@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_discovery::tickets::{
@@ -150,10 +150,7 @@ impl Wallet {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<TicketClass, Vec<Held>>> {
-        self.0
-            .tickets
-            .lock()
-            .ignore_poison()
+        self.0.tickets.lock().ignore_poison()
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::{Arc};
-use smalti_base::sync::IgnorePoison;
+use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_discovery as machine;
 use smalti_discovery::paths::Reachable;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -11,6 +10,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::{Digest, FunctionId, Incarnation, PeerId};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::{Catalog, PeerEntry};
 use smalti_messaging::datum::Datum;

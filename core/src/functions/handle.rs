@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::{Digest, FunctionId};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::outcomes::Outcomes;

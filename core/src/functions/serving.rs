@@ -5,13 +5,13 @@ use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::{StreamExt, stream};
 use smalti_base::id::{Digest, FunctionId, PeerId};
 use smalti_base::schema::Difference;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::outcomes::{Known, Outcomes};

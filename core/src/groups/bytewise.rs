@@ -4,12 +4,12 @@
 use std::any::Any;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, UniqueId};
 use smalti_base::schema::Difference;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::wire;
 use smalti_consensus::{
     ApplyContext, FrozenState, Index, LeadershipPreference, OutputsBuilder, RestoreError, Version,

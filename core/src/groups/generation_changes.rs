@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
+
 use smalti_base::sync::IgnorePoison;
 
 use super::event::{Discarded, Recovery};

@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use smalti_base::sync::IgnorePoison;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_consensus::bonds::{FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId};

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_consensus::{Generation, Position, bonds};
 use smalti_discovery::{BootstrapPeer, Catalog, GroupInfo, LocalChange, Selection};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::FunctionId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 
 use super::{Durations, Histogram};

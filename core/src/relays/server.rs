@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha20Rng;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_discovery::paths::{Route, is_made_up};
 use tokio::sync::mpsc;

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::GroupId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_consensus::{Recovered, Storage, StorageError};
 use tokio::sync::oneshot;

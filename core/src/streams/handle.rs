@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::schema::{Difference, Schema};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::{LocalChange, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::{
-    Beginning, HANDSHAKE_LEN_MAX, Refusal, STREAMS_ALPN, Subscribe, SubscribeFrom,
+    Beginning, HANDSHAKE_LEN_MAX, Refusal, STREAMS_ALPN, SubscribeFrom,
 };
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -171,10 +171,7 @@ impl Streams {
     }
 
     pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.0
-            .registry
-            .lock()
-            .ignore_poison()
+        self.0.registry.lock().ignore_poison()
     }
 
     /// What was counted of the node's streams.

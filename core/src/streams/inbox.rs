@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 use std::task::{Context, Poll, Waker};
 
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_messaging::streams::Place;
 use smalti_messaging::streams::consumer::{AttemptId, Span};
 use smalti_messaging::streams::segment::Segment;

@@ -12,8 +12,8 @@ use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
 use smalti_messaging::streams::{
-    Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Refusal, Reply, STREAMS_ALPN,
-    Subscribe, SubscribeFrom, Verdict,
+    Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Refusal, Reply, STREAMS_ALPN, Subscribe,
+    SubscribeFrom, Verdict,
 };
 use tokio::sync::mpsc;
 

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::schema::{Difference, Schema};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::datum::DecodeError;

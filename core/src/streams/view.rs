@@ -5,9 +5,9 @@ use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use smalti_base::id::{PeerId, StreamId};
+use smalti_base::sync::IgnorePoison;
 use smalti_discovery::PeerEntry;
 use smalti_messaging::datum::{Datum, decode_by};
 use smalti_messaging::streams::consumer::Event;

@@ -17,8 +17,8 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use smalti_base::sync::IgnorePoison;
 
+use smalti_base::sync::IgnorePoison;
 use tokio::sync::Notify;
 
 /// All senders are gone, so the value never changes again.

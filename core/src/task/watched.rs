@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 use std::task::{Context, Poll, Waker};
+
+use smalti_base::sync::IgnorePoison;
 
 /// A value, and who is to be woken when it changes.
 pub(crate) struct Watched<T>(Mutex<Inner<T>>);

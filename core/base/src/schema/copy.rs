@@ -34,6 +34,12 @@ pub struct Copier {
     empty_parts: usize,
 }
 
+impl Default for Copier {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Copier {
     /// Creates a copier with the full budget of empty parts.
     pub const fn new() -> Self {

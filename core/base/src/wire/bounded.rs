@@ -94,6 +94,7 @@ impl<'a> Values<'a> {
     ///
     /// # Errors
     /// Where the next bytes are none. They stay.
+    #[expect(clippy::should_implement_trait, reason = "each value has its own type")]
     pub fn next<T: DeserializeOwned>(&mut self) -> Result<T, DecodeError> {
         self.next_inside(0)
     }

@@ -42,6 +42,11 @@ impl Map {
         }
     }
 
+    /// Returns whether there are no elements.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.entries.len()

@@ -53,6 +53,11 @@ impl PriorityQueue {
         }
     }
 
+    /// Returns whether there are no elements.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.entries.len()

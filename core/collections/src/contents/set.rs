@@ -30,6 +30,11 @@ impl Set {
         Self { items, item }
     }
 
+    /// Returns whether there are no elements.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.items.len()

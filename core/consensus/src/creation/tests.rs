@@ -173,7 +173,7 @@ fn a_decider_with_a_new_key_listens_to_who_knows_its_address_alone() {
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::{Mutant, assert_noticed};
-    let noticed_by: [(Mutant, fn(Case)); 1] = [(
+    let noticed_by: [smalti_base::MutantTest<Case>; 1] = [(
         Mutant::AddressTakenForId,
         who_comes_by_address_is_listened_to_first,
     )];

@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn deliberate_bugs_are_noticed() {
         use smalti_base::{Mutant, assert_noticed};
-        let noticed_by: [(Mutant, fn(Config)); 1] =
+        let noticed_by: [smalti_base::MutantTest<Config>; 1] =
             [(Mutant::BackupLostInSnapshot, all_put_the_same_back)];
         assert_noticed(&noticed_by, |mutant| Config {
             mutant: Some(mutant),

@@ -279,7 +279,7 @@ fn every_script_is_a_test() {
 fn every_script_is_in_the_book() {
     let page = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../docs/src/consensus-rules.md"
+        "/../../docs/src/consensus-rules.md"
     );
     let page = std::fs::read_to_string(page).expect("the page is there");
     for name in SCRIPTS {

@@ -132,7 +132,7 @@ mod tests {
     #[cfg(feature = "testing")]
     #[test]
     fn deliberate_bugs_are_noticed() {
-        let noticed_by: [(Mutant, fn(Outcomes<&'static str>)); 1] =
+        let noticed_by: [smalti_base::MutantTest<Outcomes<&'static str>>; 1] =
             [(Mutant::CallOfFormerRunBegun, nothing_is_begun_twice)];
         smalti_base::assert_noticed(&noticed_by, |mutant| Outcomes {
             mutant: Some(mutant),

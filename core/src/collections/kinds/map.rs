@@ -31,7 +31,7 @@ impl<K: Key, V: Value> Map<K, V> {
     /// Whether there is none. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.0.is_empty()
     }
 
     /// Whether there is a value for `key`. O(log n).

@@ -33,7 +33,7 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
     /// Whether there is none. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.0.is_empty()
     }
 
     /// How many entries it has at most; `None` where there is no limit. O(1).

@@ -29,7 +29,7 @@ impl<T: Key> Set<T> {
     /// Whether there is none. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.0.is_empty()
     }
 
     /// Whether the item is in the set. O(log n).

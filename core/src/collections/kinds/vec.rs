@@ -29,7 +29,7 @@ impl<T: Value> Vec<T> {
     /// Whether there is none. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.0.is_empty()
     }
 
     /// The item at this place. O(log n).

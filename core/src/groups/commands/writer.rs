@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
@@ -12,6 +11,7 @@ use smalti_base::id::PeerId;
 use smalti_base::schema::{
     Difference, Field, ReadError, Schema, TypeInfo, common, decode_as, recast,
 };
+use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::EncodeError;
 use smalti_base::{schema, wire};
 use smalti_consensus::CommandsBuilder;

@@ -14,8 +14,8 @@ use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use smalti_base::sync::IgnorePoison;
 
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::{Follower, Found, History, Index, MessageType};
@@ -49,10 +49,7 @@ impl DataDir {
     }
 
     pub(super) fn get(&self) -> Option<Arc<dyn Disk>> {
-        self.0
-            .lock()
-            .ignore_poison()
-            .clone()
+        self.0.lock().ignore_poison().clone()
     }
 
     pub(super) fn close(&self) {

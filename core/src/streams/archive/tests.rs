@@ -1,11 +1,11 @@
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex};
-use smalti_base::sync::IgnorePoison;
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use smalti_base::id::Digest;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
 use smalti_messaging::streams::history::MessageType;

@@ -22,11 +22,11 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use smalti_base::sync::IgnorePoison;
 use std::task::{Context, Poll, Waker, ready};
 use std::vec;
 
 use bytes::{Bytes, BytesMut};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::WallTime;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;

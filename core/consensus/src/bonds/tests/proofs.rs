@@ -59,7 +59,7 @@ fn what_was_proved_on_one_connection_is_not_on_the_next() {
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::{Mutant, assert_noticed};
-    let noticed_by: [(Mutant, fn(Config)); 2] = [
+    let noticed_by: [smalti_base::MutantTest<Config>; 2] = [
         (Mutant::ProofOfEitherEnd, own_proof_is_refused),
         (
             Mutant::ProofOfAnyLink,

@@ -142,7 +142,7 @@ fn who_knows_the_key_and_has_no_ticket_stays_outside() {
 #[test]
 fn deliberate_bugs_are_noticed() {
     use smalti_base::{Mutant, assert_noticed};
-    let noticed_by: [(Mutant, fn(Config)); 1] =
+    let noticed_by: [smalti_base::MutantTest<Config>; 1] =
         [(Mutant::TicketNotAsked, is_let_in_by_its_ticket_alone)];
     assert_noticed(&noticed_by, |mutant| Config {
         mutant: Some(mutant),
