@@ -1,7 +1,9 @@
-//! Tickets, which nodes show to be let in, and the validators that judge them.
+//! Tickets, the credentials that nodes present to be admitted, and their validators.
 //!
-//! A producer, a consumer, a function, a group or a collection that [requires a ticket](crate::streams::ProducerBuilder::require_ticket) lets in only the nodes that have one which its [`TicketValidator`](tickets::TicketValidator)
-//! takes. The tickets of a node are [added](crate::discovery::Discovery::add_ticket) to it, and shown only to those that ask it.
+//! A producer, consumer, function, group or collection that
+//! [requires a ticket](crate::streams::ProducerBuilder::require_ticket) admits only nodes with a
+//! ticket that its [`TicketValidator`] accepts. A node presents the tickets that were
+//! [added](crate::discovery::Discovery::add_ticket) to it only to peers that request them.
 
 // Tickets on a node: the gates that check the tickets of its peers.
 //

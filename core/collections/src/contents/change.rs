@@ -46,7 +46,7 @@ impl AnyChange {
     }
 }
 
-/// A change of a [`Map`].
+/// A change of a `Map`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MapChange<K, V> {
     /// The key has this value now.
@@ -57,7 +57,7 @@ pub enum MapChange<K, V> {
     Cleared,
 }
 
-/// A change of a [`Set`].
+/// A change of a `Set`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetChange<T> {
     /// The item is in the set now.
@@ -68,7 +68,7 @@ pub enum SetChange<T> {
     Cleared,
 }
 
-/// A change of a [`Vec`].
+/// A change of a `Vec`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VecChange<T> {
     /// The item is at this place now; those from there on have moved up.
@@ -81,7 +81,7 @@ pub enum VecChange<T> {
     Truncated(u64),
 }
 
-/// A change of a [`PriorityQueue`].
+/// A change of a `PriorityQueue`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueueChange<P, K, V> {
     /// The key has this priority and value now.
@@ -92,12 +92,12 @@ pub enum QueueChange<P, K, V> {
     Cleared,
 }
 
-/// What an insertion into a [`PriorityQueue`] has put out of its place.
+/// What an insertion into a `PriorityQueue` has put out of its place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inserted<P, K, V> {
     /// The priority and the value that the key had before.
     pub former: Option<(P, V)>,
-    /// The entry that was given up for the [capacity](PriorityQueue::capacity): it may be the one that was inserted.
+    /// The entry that was given up for the capacity: it may be the one that was inserted.
     pub evicted: Option<(P, K, V)>,
 }
 

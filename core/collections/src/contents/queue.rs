@@ -498,7 +498,7 @@ impl Kind for PriorityQueue {
     fn put_item(&mut self, item: QueueItem) -> Result<(), RestoreError> {
         match item {
             QueueItem::Capacity(capacity) => {
-                if self.capacity.is_some() || self.len() > 0 {
+                if self.capacity.is_some() || !self.is_empty() {
                     return Err(malformed("a capacity is not in front"));
                 }
                 self.capacity = Some(capacity);
