@@ -56,8 +56,8 @@ pub struct Ledger {
     left: BTreeSet<Member>,
     /// Members whose disks were rolled back.
     forgetful: BTreeSet<Member>,
-    /// Whether a node that had left is one of the initial voters of a generation.
-    has_returning_founder: bool,
+    /// The generations whose initial voters include a node that had left before.
+    pub(super) recreated: BTreeSet<Generation>,
 }
 
 impl Ledger {
@@ -121,20 +121,22 @@ impl Ledger {
     }
 
     /// Records the initial voters of a generation.
-    pub(super) fn created(&mut self, voters: &[Member]) {
+    pub(super) fn created(&mut self, generation: Generation, voters: &[Member]) {
         // Two majorities of the nodes intersect, and the common node accepts only one creation. A
         // node that leaves deletes its store, and can then accept a second one as a new member.
         let has_returned = |voter: &Member| {
             let mut left = self.left.iter();
             left.any(|former| former.peer == voter.peer && former != voter)
         };
-        self.has_returning_founder |= voters.iter().any(has_returned);
+        if voters.iter().any(has_returned) {
+            self.recreated.insert(generation);
+        }
     }
 
-    /// Returns whether at most one generation may acknowledge writes.
+    /// Returns whether at most one generation, besides recreated ones, may acknowledge writes.
     pub(super) fn expects_one_generation(&self) -> bool {
         let was_recovered = self.generations().any(|agreed| agreed.origin.is_some());
-        self.expected.is_one && !was_recovered && !self.has_returning_founder
+        self.expected.is_one && !was_recovered
     }
 
     // ---- Members ----
@@ -228,7 +230,7 @@ impl Ledger {
                 && let Some(entry) = machine.entry(Index(1))
                 && let Payload::Creation(genesis) = &entry.payload
             {
-                self.created(&genesis.voters);
+                self.created(generation, &genesis.voters);
             }
             is_in_order(&status);
             seen.goes_on(&status);
@@ -316,7 +318,9 @@ impl Ledger {
     /// What can only be said once the run is over.
     pub fn close(&self) {
         self.heavier_ones_stay();
-        let acknowledge = self.generations().filter(|it| it.acked > Index::ZERO);
+        let acknowledge = self
+            .generations()
+            .filter(|it| it.acked > Index::ZERO && !self.recreated.contains(&it.generation));
         assert!(
             !self.expects_one_generation() || acknowledge.count() <= 1,
             "two generations that expect a majority both acknowledge"

@@ -137,7 +137,7 @@ impl Ledger {
             "{version:?} is discarded with {commands_in_all} commands, and {commands} were applied"
         );
         assert!(
-            !self.expects_one_generation() || *commands_in_all == 0,
+            !self.expects_one_generation() || !self.recreated.is_empty() || *commands_in_all == 0,
             "{version:?} is discarded with {commands_in_all} commands, and no other was to be created"
         );
     }

@@ -325,14 +325,17 @@ fn acknowledge_in_two_generations(second_voters: [u8; 2]) {
         is_one: true,
         is_canonical: false,
     });
-    ledger.created(&[1, 2, 3].map(member));
+    ledger.created(generation(1), &[1, 2, 3].map(member));
     ledger.has_left(member(1));
     // A voter that restarts shows the first entry of its log again.
-    ledger.created(&[1, 2, 3].map(member));
-    ledger.created(&second_voters.map(|number| Member {
-        incarnation: Incarnation::from_bytes([9; 16]),
-        ..member(number)
-    }));
+    ledger.created(generation(1), &[1, 2, 3].map(member));
+    ledger.created(
+        generation(2),
+        &second_voters.map(|number| Member {
+            incarnation: Incarnation::from_bytes([9; 16]),
+            ..member(number)
+        }),
+    );
     for number in [1, 2] {
         ledger.agreed(generation(number)).acked = Index(2);
     }
