@@ -1,6 +1,6 @@
 //! What it costs to serve metrics: processor time for each message of 64 bytes and for each command, of nodes that are asked for their metrics once a second,
 //! beside nodes that serve none, in turn.
-//! `cargo bench -p smalti --bench metrics`
+//! `cargo bench -p smalti --features prometheus --bench metrics`
 
 #[path = "common/processor.rs"]
 mod processor;

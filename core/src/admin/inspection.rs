@@ -221,7 +221,7 @@ pub(crate) struct Inspected {
 }
 
 impl Inspected {
-    /// All that is told to a peer of this wire version.
+    /// Returns the reports that answer an inspection.
     fn answer(&self) -> impl Iterator<Item = Message> + use<> {
         let me = self.discovery.me();
         let named = |tag: &Tag| Some(Message::Tag(*tag, cut(tag.name()?)));

@@ -22,8 +22,8 @@ fn has(heading: &str, config: &impl Debug) {
     let fields = shown.lines().filter_map(|line| line.strip_prefix("    "));
     for field in fields.filter(|field| !field.starts_with([' ', '}', ')', ']'])) {
         let (name, value) = field.split_once(": ").expect("a field has a name");
-        // Nobody can set it.
-        if name == "remembered" {
+        // These fields are internal.
+        if ["remembered", "mutant"].contains(&name) {
             continue;
         }
         let row = match value.strip_suffix(',') {

@@ -15,7 +15,7 @@
 //! | the decider itself: who has said what, and who is told | `decider` |
 //!
 //! Nothing here is told apart by messages that arrive once or in order: a node says all that it stands for whenever that has
-//! changed and whenever its link is new, and so does the decider. `core/tests/models/creating` looks at every order of events in a
+//! changed and whenever its link is new, and so does the decider. `core/consensus/tests/models/creating` looks at every order of events in a
 //! small cluster, with the real [`Record`].
 
 mod chain;

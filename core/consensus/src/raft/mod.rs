@@ -2,7 +2,7 @@
 //!
 //! "5.3" is a section of Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm* (extended version, 2014);
 //! "T 6.4" is one of Ongaro's thesis, *Consensus: Bridging Theory and Practice* (2014). The scripts lie in
-//! `core/tests/raft/scripts` and show what a rule does, message by message.
+//! `core/consensus/tests/raft/scripts` and show what a rule does, message by message.
 //!
 //! | section | what | function | script |
 //! | --- | --- | --- | --- |

@@ -1,10 +1,11 @@
 //! `smalti dashboard`: a page in the browser that shows how a network stands, as it changes.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use smalti::http::{self, Answer, StatusCode};
 use smalti::select;
+use smalti_base::sync::IgnorePoison;
 use tokio::net::TcpListener;
 
 use crate::args::DashboardArguments;
@@ -44,7 +45,7 @@ async fn look(observer: &mut Observer, state: &Mutex<String>) {
     loop {
         observer.sleep(INTERVAL).await;
         let report = observer.observe().await.to_json();
-        *state.lock().unwrap_or_else(PoisonError::into_inner) = report;
+        *state.lock().ignore_poison() = report;
     }
 }
 
@@ -52,7 +53,7 @@ fn answer(path: &str, state: &Mutex<String>) -> Answer {
     let (kind, text) = match path {
         "/" => ("text/html; charset=utf-8", PAGE.to_owned()),
         "/state" => {
-            let state = state.lock().unwrap_or_else(PoisonError::into_inner);
+            let state = state.lock().ignore_poison();
             ("application/json", state.clone())
         }
         _ => return Answer::plain(StatusCode::NOT_FOUND, "there are / and /state"),
