@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// The longest source file, in lines before its tests. A longer one has more than one job.
 const LINES_MAX: usize = 800;
@@ -74,29 +75,20 @@ fn lines_with(files: &[File], words: &[&str]) -> Vec<String> {
 
 #[test]
 fn protocol_crates_depend_on_no_async_runtime() {
-    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("the lock file exists");
-    // The lock file also lists dev-dependencies and optional ones, so the check is conservative.
-    let dependencies = |name: &str| -> Vec<String> {
-        let header = format!("\nname = \"{name}\"\n");
-        let packages = lock
-            .split("[[package]]")
-            .filter(|it| it.starts_with(&header));
-        let lines = packages.flat_map(str::lines);
-        let names = lines.filter_map(|line| line.strip_prefix(" \"")?.split([' ', '"']).next());
-        names.map(str::to_owned).collect()
-    };
-    let mut pending = PROTOCOL_CRATES
-        .map(|name| format!("smalti-{name}"))
-        .to_vec();
-    let mut reached = BTreeSet::new();
-    while let Some(name) = pending.pop() {
-        if reached.insert(name.clone()) {
-            pending.extend(dependencies(&name));
-        }
-    }
-    assert!(reached.contains("postcard"), "the lock file was not parsed");
-    reached.retain(|name| name.starts_with("tokio") || name.starts_with("futures"));
-    assert_eq!(reached, BTreeSet::new());
+    let mut tree = Command::new(env!("CARGO"));
+    tree.args([
+        "tree",
+        "--locked",
+        "--edges=normal",
+        "--prefix=none",
+        "--all-features",
+    ]);
+    tree.args(PROTOCOL_CRATES.map(|name| format!("--package=smalti-{name}")));
+    let output = tree.current_dir(root()).output().expect("cargo can be run");
+    let crates = String::from_utf8_lossy(&output.stdout);
+    assert!(crates.contains("postcard"), "cargo tree failed: {output:?}");
+    let is_async = |name: &&str| name.starts_with("tokio") || name.starts_with("futures");
+    assert_eq!(crates.lines().filter(is_async).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]

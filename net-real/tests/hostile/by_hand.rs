@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use smalti::QuicRuntime;
 use smalti_base::id::{Incarnation, NetworkId, SecretKey};
-use smalti_base::wire::{Alpn, Hello, VersionRange, WIRE_VERSIONS, encode_frame};
+use smalti_base::wire::{Alpn, Hello, WIRE_VERSIONS, encode_frame};
 use smalti_core::Network;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::runtime::{
@@ -69,16 +69,7 @@ impl Dialer {
 
     /// Dials and is admitted.
     pub(crate) async fn enter(&self, protocol: Alpn) -> Arc<dyn Connection> {
-        self.enter_as(protocol, WIRE_VERSIONS).await
-    }
-
-    /// The same for a peer that understands these wire versions.
-    pub(crate) async fn enter_as(
-        &self,
-        protocol: Alpn,
-        versions: VersionRange,
-    ) -> Arc<dyn Connection> {
-        let hello = hello_of(NETWORK, versions);
+        let hello = hello(NETWORK);
         let (connection, (_send, mut recv)) = self.say(protocol, &hello).await;
         let mut chunks = Vec::new();
         while poll_fn(|cx| recv.poll_read(cx, &mut chunks, 1_024))
@@ -102,13 +93,9 @@ pub(crate) async fn write(send: &mut Box<dyn SendStream>, bytes: &[u8]) {
 }
 
 pub(crate) fn hello(network: &str) -> Vec<u8> {
-    hello_of(network, WIRE_VERSIONS)
-}
-
-fn hello_of(network: &str, versions: VersionRange) -> Vec<u8> {
     let hello = Hello {
         network: NetworkId::from(network),
-        versions,
+        versions: WIRE_VERSIONS,
         incarnation: Incarnation::from_bytes([9; 16]),
         proof: None,
     };

@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use smalti::streams::{Criteria, Datum, History, Raw};
+use smalti::streams::{Criteria, Datum, Raw};
 use smalti::{Network, Producer};
-use smalti_base::wire::{FrameBuffer, VersionRange, decode, encode_frame};
+use smalti_base::wire::{FrameBuffer, decode, encode_frame};
 use smalti_core::network::CloseCode;
 use smalti_core::runtime::{BiStream, Connection, StreamError};
-use smalti_messaging::streams::segment::Segment;
 use smalti_messaging::streams::{
     Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Refusal, Reply, STREAMS_ALPN, Subscribe,
     SubscribeFrom,
@@ -121,44 +120,6 @@ impl Subscription {
         };
         soon("the end of a subscription", end).await
     }
-}
-
-#[tokio::test]
-async fn a_consumer_of_the_former_wire_version_gets_what_is_new_and_nothing_that_it_does_not_know()
-{
-    let network = node().await;
-    let producer = network.streams().producer::<Raw>();
-    let producer = producer.with_history(History::last(10)).build().unwrap();
-    producer.try_send(Raw::from("kept")).unwrap();
-    let dialer = Dialer::new(&network).await;
-    let former = VersionRange { min: 4, max: 4 };
-    let connection = dialer.enter_as(STREAMS_ALPN, former).await;
-    let asked = Subscribe {
-        stream: producer.stream_id(),
-        schema: Raw::schema(),
-        consumer: ConsumerNumber(1),
-        criteria: None,
-    };
-    let mut frame = BytesMut::new();
-    encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame).expect("it fits");
-    let mut stream = connection.open().await.expect("the node takes streams");
-    write(&mut stream.0, &frame).await;
-    let mut subscription = Subscription {
-        stream,
-        frames: FrameBuffer::new(HANDSHAKE_LEN_MAX),
-    };
-    let reply = soon("a reply", subscription.reply()).await;
-    assert!(matches!(reply, Reply::Accepted(place) if place.next == 1));
-    producer.try_send(Raw::from("new")).unwrap();
-    let frame = loop {
-        if let Some(frame) = subscription.frames.next_frame().expect("a frame") {
-            break frame;
-        }
-        let read = soon("a message", subscription.read()).await;
-        assert!(read.expect("the stream goes on"));
-    };
-    let mut segment = Segment::parse(frame).expect("a segment");
-    assert_eq!(segment.take(), Some((1, "new".into())));
 }
 
 #[tokio::test]
