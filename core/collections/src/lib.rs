@@ -4,11 +4,11 @@
 //! applies the same batches in the same order, so all members have the same contents and results.
 //!
 //! Keys have the same type on all members, but value types may differ between versions of an
-//! application. The replicated state therefore never depends on a member's own types. It stores each
-//! value as its writer encoded it, together with the writer's schema.
+//! application. The replicated state therefore never depends on a member's own types. Each value is
+//! stored as its writer encoded it, together with the writer's schema.
 //!
-//! This crate works on type-erased elements, so that it is compiled only once. The typed views, such
-//! as `Map<K, V>`, are in `smalti-core`, because their constructors take a running node.
+//! This crate works on type-erased elements, so that it is compiled only once. The typed views,
+//! such as `Map<K, V>`, are in `smalti-core`, because their constructors take a running node.
 //!
 //! This is an internal crate. Applications depend on `smalti`.
 //!

@@ -11,7 +11,7 @@ use super::command::{Beside, Command, Judged, Unjudged};
 use super::schemas::{Schemas, Written};
 use super::types::{SchemaConflict, Types};
 
-/// What is in a `Batch`.
+/// The encoded operations of a `Batch`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operations {
     encoded: BytesMut,

@@ -14,7 +14,7 @@ use crate::history::Noted;
 use crate::snapshot::malformed;
 use crate::value::{AnyValue, Expected, ValueType};
 
-/// What a cell holds.
+/// The type-erased contents of a cell.
 #[derive(Clone)]
 pub struct Cell {
     /// The current value.

@@ -92,7 +92,7 @@ pub enum QueueChange<P, K, V> {
     Cleared,
 }
 
-/// What an insertion into a `PriorityQueue` has put out of its place.
+/// The entries that an insertion into a `PriorityQueue` replaced or evicted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inserted<P, K, V> {
     /// The priority and the value that the key had before.

@@ -23,7 +23,7 @@ type Changes = Noted<AnyChange>;
 /// The types of a map's elements, for decoding one.
 type Types = (KeyType, ValueType);
 
-/// What a map holds.
+/// The type-erased contents of a map.
 #[derive(Clone)]
 pub struct Map {
     entries: im::OrdMap<AnyKey, AnyValue>,

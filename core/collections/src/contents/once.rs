@@ -11,7 +11,7 @@ use crate::command::Failure;
 use crate::history::Noted;
 use crate::value::{AnyValue, ValueType};
 
-/// What a once holds: a cell of which the first value stays.
+/// The type-erased contents of a cell that can be written only once.
 #[derive(Clone, PartialEq)]
 pub struct Once(Cell);
 

@@ -32,7 +32,7 @@ type Types = (KeyType, KeyType, ValueType);
 /// Where priorities are among the types of keys.
 pub const PRIORITIES: u8 = 0;
 
-/// What a priority queue holds.
+/// The type-erased contents of a priority queue.
 #[derive(Clone)]
 pub struct PriorityQueue {
     entries: im::OrdMap<AnyKey, (AnyKey, AnyValue)>,

@@ -16,7 +16,7 @@ use crate::{Reply, SetChange};
 /// The collector of changes.
 type Changes = Noted<AnyChange>;
 
-/// What a set holds.
+/// The type-erased contents of a set.
 #[derive(Clone)]
 pub struct Set {
     items: im::OrdSet<AnyKey>,

@@ -19,7 +19,7 @@ use crate::{OutOfBounds, Reply, VecChange};
 /// The collector of changes.
 type Changes = Noted<AnyChange>;
 
-/// What a vec holds.
+/// The type-erased contents of a vector.
 #[derive(Clone)]
 pub struct Vec {
     items: im::Vector<AnyValue>,
