@@ -174,6 +174,14 @@ impl Transport for QuicRuntime {
         })
     }
 
+    /// Reads the kernel's host name on Linux, and `COMPUTERNAME` or `HOSTNAME` on other systems.
+    fn host_name(&self) -> Option<String> {
+        let name = std::fs::read_to_string("/proc/sys/kernel/hostname")
+            .or_else(|_| std::env::var("COMPUTERNAME"))
+            .or_else(|_| std::env::var("HOSTNAME"));
+        Some(name.ok()?.trim().to_owned())
+    }
+
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
         // On the node's own tokio runtime, whatever polls: it needs a thread for the system's resolver, which blocks.
         let resolving = self.tokio.spawn(async move {

@@ -42,6 +42,8 @@ pub struct Groups(pub(super) Arc<Shared>);
 pub(super) struct Shared {
     pub(super) tasks: Tasks,
     pub(super) local: PeerId,
+    /// The node's name, which identifies a process across restarts with a new key.
+    pub(super) name: Option<Arc<str>>,
     pub(super) discovery: Discovery,
     pub(super) switchboard: Switchboard,
     pub(super) gates: Gates,
@@ -82,6 +84,7 @@ pub(super) struct Joined {
 pub(crate) struct Foundation<'a> {
     pub(crate) tasks: &'a Tasks,
     pub(crate) local: PeerId,
+    pub(crate) name: Option<Arc<str>>,
     pub(crate) connections: &'a Connections,
     pub(crate) discovery: &'a Discovery,
     pub(crate) gates: &'a Gates,
@@ -122,6 +125,7 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
     let groups = Groups(Arc::new(Shared {
         tasks: tasks.clone(),
         local: foundation.local,
+        name: foundation.name,
         discovery: foundation.discovery.clone(),
         switchboard,
         gates: foundation.gates.clone(),

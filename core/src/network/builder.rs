@@ -12,6 +12,7 @@ use smalti_consensus::bonds;
 use smalti_discovery::{BootstrapPeer, ConfigBuilder, OneOrMany};
 
 use super::handle::{Error, Network};
+use super::name::Naming;
 use super::{Backend, Provides, World};
 use crate::relays::RelayMode;
 
@@ -20,6 +21,7 @@ use crate::relays::RelayMode;
 #[must_use]
 pub struct NetworkBuilder {
     network: NetworkId,
+    naming: Naming,
     secret_key: Option<SecretKey>,
     is_key_new: bool,
     network_secret: Option<String>,
@@ -42,6 +44,7 @@ impl NetworkBuilder {
     pub fn new(network: impl Into<NetworkId>) -> Self {
         Self {
             network: network.into(),
+            naming: Naming::Default,
             secret_key: None,
             is_key_new: false,
             network_secret: None,
@@ -58,6 +61,30 @@ impl NetworkBuilder {
             relay_mode: RelayMode::Auto,
             relays: false,
         }
+    }
+
+    /// Sets the name of the node, which logs and tools show instead of its id.
+    ///
+    /// Use a name that is unique among running nodes and stays the same across restarts, such as
+    /// the pod name in a `StatefulSet`. In-memory groups use the name to recognize a process that
+    /// has restarted with a new key, and then recover without an operator.
+    ///
+    /// The default is `hostname:port` if the node listens on a [fixed port](Self::with_addresses)
+    /// and the host name is known and is not `localhost`. Otherwise the node has no name.
+    ///
+    /// A name consists of 1 to 128 ASCII letters, digits and the characters `-_.:/`. With any
+    /// other name, [`build`](Self::build) returns [`Error::InvalidName`].
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        self.naming = Naming::Configured(name.into());
+        self
+    }
+
+    /// Starts the node without a [name](Self::with_name), even if it listens on a fixed port.
+    ///
+    /// Use this if several machines share a host name, or if peers must not learn the host name.
+    pub fn without_name(mut self) -> Self {
+        self.naming = Naming::Unnamed;
+        self
     }
 
     /// The node's identity. Default: that of the [data directory](Self::with_data_dir), and without one a new

@@ -64,6 +64,9 @@ pub enum Error {
     /// The socket cannot be opened.
     #[error(transparent)]
     Bind(#[from] BindError),
+    /// The [node name](NetworkBuilder::with_name) is not valid.
+    #[error("invalid node name {0:?}: use 1 to 128 ASCII letters, digits or characters of `-_.:/`")]
+    InvalidName(String),
     /// The configuration of discovery makes no sense.
     #[error("the configuration of discovery: {0}")]
     Discovery(#[from] smalti_discovery::ConfigError),
@@ -95,6 +98,7 @@ pub enum Error {
 /// What a running node is made of.
 pub(crate) struct Parts {
     pub(crate) network: NetworkId,
+    pub(crate) name: Option<Arc<str>>,
     pub(crate) secret_key: SecretKey,
     /// See [`Local::has_fresh_key`].
     pub(crate) is_key_fresh: bool,
@@ -139,6 +143,7 @@ impl Network {
         let (departed_sender, departed) = watch::channel(false);
         let local = Local {
             id: parts.secret_key.peer_id(),
+            name: parts.name,
             secret_key: parts.secret_key,
             is_key_fresh: parts.is_key_fresh,
             endpoint: parts.endpoint,
@@ -409,6 +414,7 @@ impl Supervisor {
 /// The node itself: its identity and where it is.
 pub struct Local {
     id: PeerId,
+    name: Option<Arc<str>>,
     secret_key: SecretKey,
     is_key_fresh: bool,
     endpoint: Arc<dyn Endpoint>,
@@ -419,6 +425,12 @@ impl Local {
     #[must_use]
     pub const fn id(&self) -> PeerId {
         self.id
+    }
+
+    /// Returns the node's [name](NetworkBuilder::with_name), if it has one.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        self.name.as_deref()
     }
 
     /// The node's id and where it can be reached; in text, what another node takes as its bootstrap peer.

@@ -5,6 +5,7 @@ pub(crate) mod alone;
 mod backend;
 mod builder;
 mod handle;
+mod name;
 
 pub use smalti_base::wire::{Alpn, CloseCode, Side};
 

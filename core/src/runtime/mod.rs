@@ -63,6 +63,12 @@ pub trait Transport: Send + Sync + 'static {
     /// Binds an endpoint that listens and dials under the key of `config`.
     fn bind(&self, config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>>;
 
+    /// Returns the name of this machine, which is part of the default node name. The default
+    /// implementation returns `None`.
+    fn host_name(&self) -> Option<String> {
+        None
+    }
+
     /// Where `host` is now. Nothing is remembered from one call to the next. A runtime that knows no names, as by default,
     /// gives [`Unsupported`](io::ErrorKind::Unsupported).
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {

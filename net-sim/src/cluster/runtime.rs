@@ -196,6 +196,10 @@ impl Transport for SimRuntime {
         Box::pin(std::future::ready(result))
     }
 
+    fn host_name(&self) -> Option<String> {
+        Some(self.run.lock().host(self.life.node).name.to_string())
+    }
+
     fn search_nearby(&self, presence: Presence) -> io::Result<Box<dyn Nearby>> {
         if !self.run.lock().are_near {
             return Err(io::ErrorKind::Unsupported.into());

@@ -83,6 +83,9 @@ impl NetworkBuilder {
             store.close().await;
         }
         let (endpoint, nearby) = bound?;
+        let name = self
+            .naming
+            .resolve(runtime.host_name(), &self.addresses, &endpoint.addresses());
 
         let local = LocalIdentity {
             peer: state.secret_key.peer_id(),
@@ -137,6 +140,7 @@ impl NetworkBuilder {
         let groups = groups::start(groups::Foundation {
             tasks: &tasks,
             local: state.secret_key.peer_id(),
+            name: name.clone(),
             connections: &connections,
             discovery: &discovery,
             gates: &gates,
@@ -169,6 +173,7 @@ impl NetworkBuilder {
         );
         Ok(Parts {
             network: self.network,
+            name,
             secret_key: state.secret_key,
             is_key_fresh: self.secret_key.is_none() && self.data_dir.is_none(),
             endpoint,
@@ -192,6 +197,7 @@ impl NetworkBuilder {
             .with_bootstrap(self.bootstrap.clone())
             .build()?;
         self.bonds.validate()?;
+        self.naming.validate()?;
         match config.bootstrap.iter().find(|peer| peer.id.is_none()) {
             Some(peer) if self.network_secret.is_none() => {
                 Err(Error::BootstrapWithoutId(peer.clone()))

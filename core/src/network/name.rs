@@ -1,0 +1,88 @@
+//! The name of a node: configured, derived from the host name, or absent.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::Error;
+
+/// The maximum length of a name in bytes.
+const NAME_LEN_MAX: usize = 128;
+
+/// How a node gets its name.
+#[derive(Clone, Debug)]
+pub(super) enum Naming {
+    /// `hostname:port` if the port is fixed, and no name otherwise.
+    Default,
+    Configured(String),
+    Unnamed,
+}
+
+impl Naming {
+    pub(super) fn validate(&self) -> Result<(), Error> {
+        match self {
+            Self::Configured(name) if !is_valid(name) => Err(Error::InvalidName(name.clone())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the name of a node that was configured with the addresses `requested` and listens
+    /// on `bound`.
+    pub(super) fn resolve(
+        &self,
+        host_name: Option<String>,
+        requested: &[SocketAddr],
+        bound: &[SocketAddr],
+    ) -> Option<Arc<str>> {
+        match self {
+            Self::Configured(name) => Some(name.as_str().into()),
+            Self::Unnamed => None,
+            Self::Default => {
+                let mut ports = bound.iter().map(SocketAddr::port);
+                let port = ports.find(|port| requested.iter().any(|it| it.port() == *port))?;
+                // A shared name would make unrelated processes look like restarts of each other.
+                let host = host_name.filter(|host| !is_placeholder(host))?;
+                let name = format!("{host}:{port}");
+                is_valid(&name).then(|| name.into())
+            }
+        }
+    }
+}
+
+fn is_valid(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte);
+    (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
+/// Returns whether `host` is a name that unconfigured machines report.
+fn is_placeholder(host: &str) -> bool {
+    matches!(host, "" | "localhost" | "localhost.localdomain")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn default_name(host: &str, requested: &[u16], bound: u16) -> Option<Arc<str>> {
+        let address = |port: &u16| SocketAddr::from(([10, 0, 0, 1], *port));
+        let requested: Vec<_> = requested.iter().map(address).collect();
+        Naming::Default.resolve(Some(host.to_owned()), &requested, &[address(&bound)])
+    }
+
+    #[test]
+    fn default_name_requires_a_fixed_port_and_a_distinct_host_name() {
+        assert_eq!(default_name("a", &[4433], 4433), Some("a:4433".into()));
+        assert_eq!(default_name("a", &[], 50_000), None);
+        assert_eq!(default_name("a", &[4433, 0], 50_000), None);
+        assert_eq!(default_name("localhost", &[4433], 4433), None);
+        assert_eq!(default_name("(none)", &[4433], 4433), None);
+    }
+
+    #[test]
+    fn configured_name_must_be_short_and_printable() {
+        let validate = |name: &str| Naming::Configured(name.to_owned()).validate();
+        assert_eq!(validate("eu-1/flags_0.svc:4433"), Ok(()));
+        for name in ["", "a b", "a\n", "\u{1b}[2J", "<b>", &"a".repeat(129)] {
+            assert_eq!(validate(name), Err(Error::InvalidName(name.to_owned())));
+        }
+    }
+}
