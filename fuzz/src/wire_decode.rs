@@ -21,7 +21,7 @@ use smalti_base::wire::{
 };
 use smalti_consensus as consensus;
 use smalti_consensus::{
-    Batch, Charter, CommandsBuilder, Entry, Envelope, Generation, Index, Member, Payload, Rules,
+    Batch, Genesis, CommandsBuilder, Entry, Envelope, Generation, Index, Member, Payload, Rules,
     Run, Sequence, SessionId, Term,
 };
 use smalti_discovery::{
@@ -432,7 +432,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         index: Index(4),
         payload: Payload::Commands(batch.clone()),
     };
-    let charter = Charter {
+    let genesis = Genesis {
         rules: Rules::default(),
         group: GroupId::named("fuzz"),
         nonce: [7; 32],
@@ -460,7 +460,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
                 batches: vec![batch],
             },
         ),
-        ("founding", consensus::Message::Creation(Box::new(charter))),
+        ("founding", consensus::Message::Creation(Box::new(genesis))),
         (
             "merge",
             consensus::Message::Merge(consensus::Merge::Weight {

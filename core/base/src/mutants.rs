@@ -59,14 +59,20 @@ pub enum Mutant {
     CompactBeyondDurableSnapshot,
     DefaultHashedOrder,
     ThreeFromOneUnpersisted,
-    VotersUnannounced,
     LeaversNotReplaced,
     SilentLeaderNotMissed,
-    DeciderAnswersAtOnce,
-    AddressTakenForId,
-    LearnersNotHeard,
     RecoveryUnconfirmed,
-    CreatorAloneRecorded,
+    CreationUnconfirmed,
+    FirstSyncSkipped,
+    ColdWaitSkipped,
+    VersionNotCompared,
+    VersionSurvivesSync,
+    ReplyBeforeSave,
+    MajorityOfAddresses,
+    ListNotFollowed,
+    DurableRegistrationExpires,
+    NameProvesTooMuch,
+    ClaimNotVerified,
     ThreeFromOneCounted,
     AppliedBehindSeal,
     ReadWhileSealed,
@@ -239,10 +245,6 @@ impl Mutant {
             "... and before what they have acknowledged counts",
         ),
         (
-            Self::VotersUnannounced,
-            "the decider hears of new voters before they vote",
-        ),
-        (
             Self::LeaversNotReplaced,
             "a voter that leaves is replaced first, where a learner has caught up",
         ),
@@ -251,24 +253,52 @@ impl Mutant {
             "a leader whose node falls silent is missed at once, also where it sleeps",
         ),
         (
-            Self::DeciderAnswersAtOnce,
-            "a decider without its memory listens for living members before it takes a creation",
-        ),
-        (
-            Self::AddressTakenForId,
-            "a decider takes no creation at once from who knows it by its address alone",
-        ),
-        (
-            Self::LearnersNotHeard,
-            "no group begins empty beside a learner that has the data of one",
-        ),
-        (
             Self::RecoveryUnconfirmed,
-            "a generation that was recovered takes no commands before the decider knows of no other",
+            "a recovered generation accepts no commands while a rival is registered",
         ),
         (
-            Self::CreatorAloneRecorded,
-            "a decider takes another creation only once all voters of the first one are gone",
+            Self::CreationUnconfirmed,
+            "a new generation accepts no commands before a bootstrap quorum has confirmed it",
+        ),
+        (
+            Self::FirstSyncSkipped,
+            "a bootstrap peer without stored state reads the tables of all others first",
+        ),
+        (
+            Self::ColdWaitSkipped,
+            "bootstrap peers without stored state wait for members to reconnect",
+        ),
+        (
+            Self::VersionNotCompared,
+            "an attempt is accepted only if the version has not changed",
+        ),
+        (
+            Self::VersionSurvivesSync,
+            "serving a first sync changes the version",
+        ),
+        (
+            Self::ReplyBeforeSave,
+            "a bootstrap peer replies only after its table is durable",
+        ),
+        (
+            Self::MajorityOfAddresses,
+            "a DNS name requires all of its addresses",
+        ),
+        (
+            Self::ListNotFollowed,
+            "the list of a bootstrap peer needs a quorum too",
+        ),
+        (
+            Self::DurableRegistrationExpires,
+            "a durable registration never expires",
+        ),
+        (
+            Self::NameProvesTooMuch,
+            "a successor has started after its predecessor was last heard",
+        ),
+        (
+            Self::ClaimNotVerified,
+            "only a node that proves the write key can register a group",
         ),
         (
             Self::AppliedBehindSeal,

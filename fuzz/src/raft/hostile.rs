@@ -7,7 +7,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Batch, Certificate, Charter, Commands, CommandsBuilder,
+    Append, AppendOutcome, AppendReply, Batch, Certificate, Genesis, Commands, CommandsBuilder,
     Configuration, CreationRule, Entry, Envelope, Generation, Hello, Index, Inquiry, Kept,
     LeadershipPreference, Manifest, Member, Merge, Message, Offer, Owner, Part, Payload, Position,
     RecoveryPromise, Relay, Remains, Rules, Run, Runs, Seal, Sequence, SessionId, Status,
@@ -260,7 +260,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         }
     }
 
-    fn charter(&mut self) -> Charter {
+    fn genesis(&mut self) -> Genesis {
         let creator = Member {
             peer: peer(self.from),
             ..self.member()
@@ -269,7 +269,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         if !self.chance(4) {
             voters.extend([creator, self.status.me]);
         }
-        Charter {
+        Genesis {
             rules: self.rules(),
             group: GroupId::from("fuzz"),
             nonce: [self.script.byte(); 32],
@@ -319,7 +319,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             }
         }
         match self.script.below(12) {
-            0 => Payload::Creation(Box::new(self.charter())),
+            0 => Payload::Genesis(Box::new(self.genesis())),
             1 => Payload::Configuration(self.configuration()),
             2 => Payload::Open(Owner {
                 member: self.member(),
@@ -643,7 +643,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             Message::Farewell => Message::Leave,
             Message::AskToStop | Message::MayStop => Message::MayStop,
             Message::Sleep { .. } => self.sleep(),
-            Message::Promise { .. } => Message::Creation(Box::new(self.charter())),
+            Message::Promise { .. } => Message::Creation(Box::new(self.genesis())),
             Message::Hello(hello) => Message::Hello(Box::new(Hello {
                 pong: hello.ping,
                 ..self.hello()
@@ -765,7 +765,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 round: self.number(1),
                 voters: self.members(),
             },
-            22 => Message::Creation(Box::new(self.charter())),
+            22 => Message::Creation(Box::new(self.genesis())),
             23 => Message::Merge(self.merge()),
             24 => Message::Recovery(Box::new(self.inquiry())),
             25 => Message::Released,

@@ -134,7 +134,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
         } => (position, number, bytes).hash(to),
         Message::Invite { round, voters } => (round, voters).hash(to),
         Message::Promise { round } => round.hash(to),
-        Message::Creation(charter) => (charter.nonce, charter.creator, &charter.voters).hash(to),
+        Message::Creation(genesis) => (genesis.nonce, genesis.creator, &genesis.voters).hash(to),
         Message::FetchState { above } => above.hash(to),
         Message::Merge(Merge::Ask { round }) => round.hash(to),
         Message::Merge(Merge::Weight { round, weight }) => (round, weight).hash(to),
@@ -204,9 +204,9 @@ fn configuration(configuration: &Configuration, to: &mut TraceHasher) {
 fn payload(payload: &Payload, to: &mut TraceHasher) {
     std::mem::discriminant(payload).hash(to);
     match payload {
-        Payload::Creation(charter) => {
-            (charter.nonce, charter.creator, &charter.voters).hash(to);
-            (charter.expected, charter.parent, charter.rules).hash(to);
+        Payload::Genesis(genesis) => {
+            (genesis.nonce, genesis.creator, &genesis.voters).hash(to);
+            (genesis.expected, genesis.parent, genesis.rules).hash(to);
         }
         Payload::Blank | Payload::SnapshotPoint => {}
         Payload::Rules(rules) => rules.hash(to),

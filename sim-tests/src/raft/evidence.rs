@@ -292,7 +292,7 @@ impl Watched<'_> {
             return;
         }
         let is_creator = machine.entry(Index(1)).is_some_and(|entry| {
-            matches!(&entry.payload, Payload::Creation(charter) if charter.creator == status.me)
+            matches!(&entry.payload, Payload::Genesis(genesis) if genesis.creator == status.me)
         });
         if is_creator && status.term == Term(1) {
             return;

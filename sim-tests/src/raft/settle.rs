@@ -450,7 +450,7 @@ fn named(machine: &Driven) -> BTreeSet<Member> {
     let mut named = status.configuration.voters.clone();
     for index in status.kept_from.0..=status.last.index.0 {
         let voters = match machine.entry(Index(index)).map(|entry| &entry.payload) {
-            Some(Payload::Creation(charter)) => charter.voters.iter().copied().collect(),
+            Some(Payload::Genesis(genesis)) => genesis.voters.iter().copied().collect(),
             Some(Payload::Configuration(configuration)) => configuration.voters.clone(),
             _ => continue,
         };

@@ -49,11 +49,7 @@ pub(crate) const fn may_say(message: &Message) -> bool {
         | Message::Manifest(_)
         | Message::Chunk { .. } => false,
         // Which generations there are, and what becomes of them.
-        Message::Invite { .. }
-        | Message::Promise { .. }
-        | Message::Creation(_)
-        | Message::Merge(_)
-        | Message::Recovery(_) => false,
+        Message::Merge(_) | Message::Recovery(_) => false,
     }
 }
 
@@ -79,7 +75,6 @@ const fn of_itself(hello: &Hello) -> Hello {
         recovered: hello.recovered,
         leader: None,
         commit: Index::ZERO,
-        left: None,
         sealed: None,
         succeeds: None,
     }

@@ -13,28 +13,6 @@ pub(crate) const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The most entries that may be asked for at a time: far more than an answer carries.
 const FETCH_BATCH_MAX: u32 = 65_536;
 
-/// How a group is created where no member of it can be found.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CreationRule {
-    /// Each node asks its first bootstrap peer, or decides itself if it has none. That one keeps the first creation and
-    /// tells it to all who ask, so that no second group forms beside it. Default.
-    ///
-    /// Nodes wait while their bootstrap peer cannot be reached; a group that exists does not need it. For a
-    /// [durable](StorageClass::Durable) group the bootstrap peer must have a data directory.
-    #[default]
-    Decider,
-    /// At least this many members create the group, without a bootstrap peer. No write is
-    /// acknowledged before this many have accepted the creation.
-    ///
-    /// If storage is durable and the number exceeds half of all members that will ever exist, two
-    /// groups never both acknowledge writes. A node that leaves the group or loses its data
-    /// directory counts as another member when it joins again.
-    Expect(u32),
-    /// By whoever is there once it has been quiet for `bootstrap_delay`, alone if need be. Nodes that cannot see each
-    /// other create two groups. When these meet, **what one of them has acknowledged is lost**.
-    MayLoseWrites,
-}
-
 /// Whether promises outlive the process that made them. All members of a group have the same: those that forget
 /// and members that do not are never counted together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -65,9 +43,9 @@ pub enum LeadershipPreference {
 /// The settings of one member. Others may have other ones, but for [`storage`](Self::storage).
 ///
 /// ```
-/// use smalti_consensus::{Config, CreationRule};
+/// use smalti_consensus::Config;
 ///
-/// let config = Config { creation: CreationRule::Expect(3), ..Config::default() };
+/// let config = Config { max_voters: 3, ..Config::default() };
 /// assert!(config.validate().is_ok());
 /// let config = Config { max_voters: 0, ..config };
 /// assert!(config.validate().is_err());
@@ -85,8 +63,6 @@ pub struct Config {
     pub election_timeout: Duration,
     /// The timeout is longer by a random part of this. Default: 500 ms.
     pub election_timeout_jitter: Duration,
-    /// Time without news of another node that looks for the group, before a node creates it. Default: 3 s.
-    pub bootstrap_delay: Duration,
     /// Time after which what was sent to the leader and not answered is sent again. Default: 2 s.
     pub forward_timeout: Duration,
     /// Time after which a strong read that no majority has confirmed fails. Default: 2 s.
@@ -105,8 +81,6 @@ pub struct Config {
     pub snapshot_ttl: Duration,
     /// The most voters that a group makes of its members. Default: 5.
     pub max_voters: u32,
-    /// How it is created. Default: by the decider.
-    pub creation: CreationRule,
     /// Whether promises are durable. Default: volatile.
     pub storage: StorageClass,
     /// A snapshot is taken each time so many entries have been committed. Default: 16,384.
@@ -139,7 +113,6 @@ impl Default for Config {
             max_missed_heartbeats: 10,
             election_timeout: Duration::from_secs(2),
             election_timeout_jitter: Duration::from_millis(500),
-            bootstrap_delay: Duration::from_secs(3),
             forward_timeout: Duration::from_secs(2),
             query_timeout: Duration::from_secs(2),
             fetch_batch_size: 2_000,
@@ -147,7 +120,6 @@ impl Default for Config {
             snapshot_request_timeout: Duration::from_secs(15),
             snapshot_ttl: Duration::from_secs(10),
             max_voters: 5,
-            creation: CreationRule::default(),
             storage: StorageClass::Volatile,
             snapshot_interval: 16_384,
             snapshot_bytes: 64 << 20,
@@ -195,7 +167,6 @@ impl Config {
         let long = [
             ("heartbeat_jitter", self.heartbeat_jitter),
             ("election_timeout_jitter", self.election_timeout_jitter),
-            ("bootstrap_delay", self.bootstrap_delay),
         ];
         let mut all = zero.into_iter().chain(long);
         if let Some((what, _)) = all.find(|(_, value)| *value > TIME_MAX) {
@@ -214,14 +185,6 @@ impl Config {
         }
         if self.max_voters == 0 || self.max_voters as usize > VOTERS_MAX {
             return Err(ConfigError::Voters(self.max_voters));
-        }
-        if let CreationRule::Expect(expected) = self.creation
-            && (expected == 0 || expected > self.max_voters)
-        {
-            return Err(ConfigError::Expected {
-                expected,
-                max_voters: self.max_voters,
-            });
         }
         let counts = [
             (
@@ -275,16 +238,6 @@ pub enum ConfigError {
     /// Too many entries at a time.
     #[error("fetch_batch_size is {0}; it must be from 1 to {FETCH_BATCH_MAX}")]
     FetchBatch(u32),
-    /// More members are awaited than can vote.
-    #[error(
-        "the group waits for {expected} members before it is created, and max_voters is {max_voters}: expect from 1 to {max_voters}, or raise max_voters"
-    )]
-    Expected {
-        /// How many are expected.
-        expected: u32,
-        /// How many can vote.
-        max_voters: u32,
-    },
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::configuration::Configuration;
 use super::rules::Rules;
-use super::types::{Charter, Index, Member, Position, Run, Sequence, Term};
+use super::types::{Genesis, Index, Member, Position, Run, Sequence, Term};
 use super::weight::Weight;
 
 /// One entry of the log. Cheap to clone: commands are shared.
@@ -37,8 +37,9 @@ impl Entry {
             + match &self.payload {
                 Payload::Commands(batch) => batch.commands.len_bytes(),
                 Payload::Configuration(configuration) => 64 * configuration.voters.len(),
-                Payload::Creation(charter) => 64 * (charter.voters.len() + 4),
+                Payload::Genesis(_) => 320,
                 Payload::Blank
+                | Payload::Confirmed
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
                 | Payload::Rules(_)
@@ -51,8 +52,10 @@ impl Entry {
 /// What an entry says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
-    /// How the group began. Entry 1, and no other.
-    Creation(Box<Charter>),
+    /// The genesis entry, which is always entry 1.
+    Genesis(Box<Genesis>),
+    /// The bootstrap quorum has confirmed the generation, which accepts commands from now on.
+    Confirmed,
     /// Nothing: the first entry of a leader, so that it may count entries of earlier terms as committed
     /// (Ongaro and Ousterhout 2014, section 5.4.2).
     Blank,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
-use super::creation::{Statement, Verdict};
+use super::creation::{Claim, Creation};
 use super::entry::{Commands, SessionId};
 use super::messages::Envelope;
 use super::outputs::Outputs;
@@ -34,10 +34,12 @@ pub enum Input {
     Persisted(WriteId),
     /// A write failed; what the disk holds of it is unknown.
     PersistFailed(StorageError),
-    /// What discovery says of the group, whenever it changes.
-    Surroundings(Surroundings),
-    /// What the decider says of the group, as the answer to the last [statement](Output::State). `None`: it cannot be reached.
-    Decided(Option<Verdict>),
+    /// Creates a generation. Ignored unless the node is a [candidate](Claim::Candidate).
+    Create(Creation),
+    /// The bootstrap quorum has registered this generation and knows of no rival.
+    Confirm(Generation),
+    /// These generations were deleted. A member of one of them deletes its state.
+    Deleted(Vec<Generation>),
     /// A command of this node's, to be applied exactly once.
     Execute(CallId, Bytes),
     /// Commands of this node's, each to be applied exactly once. The calls are numbered from this one on; no command
@@ -69,16 +71,6 @@ pub enum Input {
     Recover,
 }
 
-/// What is known of a group beyond the bonds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Surroundings {
-    /// Some member has advertised a generation: no other may be created.
-    pub is_created: bool,
-    /// Candidates are known of that there is no bond with, or a configured bootstrap peer has not
-    /// answered yet.
-    pub incomplete: bool,
-}
-
 /// What the machine wants done.
 #[derive(Clone, Debug)]
 pub enum Output {
@@ -86,9 +78,8 @@ pub enum Output {
     Send(PeerId, Envelope),
     /// Write, and say when it is durable. Writes are numbered without gaps; carried out in order.
     Persist(WriteId, Box<Write>),
-    /// Tell the decider, in place of what was stated before, and again whenever the connection to it is new. `None`: what
-    /// the node does in the group concerns no decider.
-    State(Option<Box<Statement>>),
+    /// The node's claim has changed. The initial claim is [`Claim::None`].
+    Claim(Claim),
     /// Tell whoever is interested.
     Event(Event),
     /// Calls have ended, from this one on: as many as the outcome [tells of](Outcome::count).
@@ -229,6 +220,8 @@ pub enum StopReason {
     Storage(StorageError),
     /// It left the group.
     Left,
+    /// The group was deleted.
+    Deleted,
     /// The member has shut down without leaving the group.
     ShutDown,
     /// A snapshot cannot be read by this state machine.
@@ -244,8 +237,8 @@ pub enum StopReason {
 pub enum Event {
     /// The node belongs to a generation now.
     Joined(Generation),
-    /// It has left a creation that could never be completed, or a generation that has lost its quorum and in which it had
-    /// nothing, for another.
+    /// The node has left a generation that was deleted, or that has lost its quorum before the node
+    /// received any entry.
     LeftGeneration(Generation),
     /// It follows this leader now; `None` while it knows of none.
     Leader(Term, Option<Member>),
@@ -265,7 +258,7 @@ pub enum Event {
     /// The group goes on in another generation, from what was left of the one before. Calls that had been sent end as
     /// unknown, and reads are asked again.
     Recovered(Box<Recovery>),
-    /// A peer has other options than this node. Where they are not [`Difference::Creation`], neither counts the other.
+    /// A peer has incompatible options, so the two nodes ignore each other.
     Differs(PeerId, Difference),
     /// The state of this voter differs from the local state at this log index, and no majority
     /// shows which one is correct. Reported once per peer and generation.

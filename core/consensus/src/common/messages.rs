@@ -13,7 +13,7 @@ use super::entry::{Batch, Entry};
 use super::remains::Remains;
 use super::rules::Terms;
 use super::store::Manifest;
-use super::types::{Charter, Generation, Index, Member, Position, Run, Runs, Term};
+use super::types::{Generation, Index, Member, Position, Run, Runs, Term};
 use super::weight::{Seal, Weight};
 
 /// A message and between whom it goes: a peer's messages may still be on their way when it, or the
@@ -180,21 +180,6 @@ pub enum Message {
         /// Its bytes.
         bytes: Option<Bytes>,
     },
-    /// Whether the addressee would take part in a creation by the sender. Between candidates.
-    Invite {
-        /// Names the attempt.
-        round: u64,
-        /// The members that are asked.
-        voters: Vec<Member>,
-    },
-    /// It would, and accepts no other invitation for an election timeout. Nothing rests on it.
-    Promise {
-        /// The attempt.
-        round: u64,
-    },
-    /// A creation that lists the addressee as a voter; from its creator or passed on by another member.
-    /// Its sender's generation is the one it creates.
-    Creation(Box<Charter>),
     /// Between two generations of the group that may become one. Processed whatever its generation.
     Merge(Merge),
     /// Asks for the manifest of a snapshot, to go over to the addressee's generation with that. Processed whatever its
@@ -373,8 +358,6 @@ pub struct Hello {
     pub leader: Option<PeerId>,
     /// How far it knows the log of its generation to be committed.
     pub commit: Index,
-    /// The creation that it has left last: it can never be completed.
-    pub left: Option<Generation>,
     /// The generation that the addressee said it belongs to has been sealed, as the sender knows.
     pub sealed: Option<Seal>,
     /// The generation that the addressee said it belongs to, where the sender's was recovered from it.

@@ -20,11 +20,9 @@ mod weight;
 
 pub use certificate::{Certificate, Kept, Offer, Stretch};
 pub(crate) use config::TIME_MAX;
-pub use config::{
-    Config, ConfigError, CreationRule, LeadershipPreference, StorageClass, VOTERS_MAX,
-};
+pub use config::{Config, ConfigError, LeadershipPreference, StorageClass, VOTERS_MAX};
 pub use configuration::Configuration;
-pub use creation::{Answer, Created, Report, Standing, Statement, Verdict};
+pub use creation::{Claim, Creation, Registration, Unconfirmed};
 pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{
     Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter, Entry, Owner, Payload,
@@ -32,7 +30,7 @@ pub use entry::{
 };
 pub use io::{
     CallId, Discarded, Event, Input, Outcome, Output, ReadError, ReadId, Recovery, Rejection,
-    StopReason, Surroundings, WriteId,
+    StopReason, WriteId,
 };
 pub use messages::{
     Append, AppendOutcome, AppendReply, CommandSchema, Envelope, Hello, Inquiry, Merge, Message,
@@ -51,7 +49,7 @@ pub use store::{
 };
 pub(crate) use types::TERM_MAX;
 pub use types::{
-    Charter, Generation, Index, Member, ParsePositionError, Position, Run, Runs, Sequence, Term,
+    Generation, Genesis, Index, Member, ParsePositionError, Position, Run, Runs, Sequence, Term,
     Version,
 };
 pub use weight::{Ancestor, Phase, SEALS, Seal, Seals, Weight};

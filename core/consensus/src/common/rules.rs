@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 
-use super::config::{Config, CreationRule, StorageClass};
+use super::config::{Config, StorageClass};
 
 /// What applying an entry depends on, beside the entries before it. Part of the log, so that members with other settings apply it
 /// alike: the first entry has it, and a leader with other settings appends its own.
@@ -72,8 +72,6 @@ impl Default for Rules {
 pub struct Terms {
     /// Where promises are kept.
     pub storage: StorageClass,
-    /// How the group is created.
-    pub creation: CreationRule,
     /// Names the state machine.
     pub machine: UniqueId,
     /// The latest [release](Rules::release) of the rules that the member knows.
@@ -92,13 +90,6 @@ pub enum Difference {
         ours: StorageClass,
         /// The other's.
         theirs: StorageClass,
-    },
-    /// How the group is created.
-    Creation {
-        /// This node's.
-        ours: CreationRule,
-        /// The other's.
-        theirs: CreationRule,
     },
     /// The state machines have different signatures.
     Machine {
@@ -127,7 +118,6 @@ impl Default for Terms {
     fn default() -> Self {
         Self {
             storage: StorageClass::default(),
-            creation: CreationRule::default(),
             machine: Rules::default().machine,
             knows: RULES_RELEASE,
             uses: 0,
@@ -148,23 +138,6 @@ impl Terms {
             (uses > knows).then_some(Difference::TooOldThere { knows, uses })
         })
     }
-
-    /// How the two differ in the way in which they create the group.
-    #[must_use]
-    pub fn difference_in_creation(&self, theirs: &Self) -> Option<Difference> {
-        (self.creation != theirs.creation).then_some(Difference::Creation {
-            ours: self.creation,
-            theirs: theirs.creation,
-        })
-    }
-}
-
-impl Difference {
-    /// Whether the two nodes can be in one group all the same, once it exists.
-    #[must_use]
-    pub const fn is_in_creation(&self) -> bool {
-        matches!(self, Self::Creation { .. })
-    }
 }
 
 impl fmt::Display for Difference {
@@ -179,10 +152,6 @@ impl fmt::Display for Difference {
                 "this node keeps the group {}, the other one {}; give both the same storage",
                 place(ours),
                 place(theirs)
-            ),
-            Self::Creation { ours, theirs } => write!(
-                f,
-                "this node creates the group by {ours:?}, the other one by {theirs:?}; give both the same creation rule"
             ),
             Self::Machine { ours, theirs } => write!(
                 f,

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::time::WallTime;
 use smalti_base::wire;
 
 use super::rules::Rules;
@@ -203,54 +204,37 @@ pub struct Version {
     pub index: Index,
 }
 
-/// How a group began: the contents of entry 1.
+/// The contents of the genesis entry, which is the first entry of a generation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Charter {
+pub struct Genesis {
     /// The group.
     pub group: GroupId,
     /// Fresh random bytes: without them a group created again by the same members would take messages of
     /// its earlier generation for its own.
     pub nonce: [u8; 32],
-    /// The member that creates the group, and leads term 1.
+    /// The member that creates the group, and is its first voter and the leader of term 1.
     pub creator: Member,
-    /// The first voters, the creator among them.
-    pub voters: Vec<Member>,
-    /// So many of the voters must have accepted before anything is acknowledged; 0 and 1 say nothing.
-    pub expected: u32,
     /// The generation that this one goes on from.
     pub parent: Option<Generation>,
+    /// The epoch. It exceeds the epochs of the generations that an operator has replaced.
+    pub epoch: u32,
+    /// The creator's wall-clock time.
+    pub created_at: WallTime,
     /// The rules from the first entry on.
     pub rules: Rules,
 }
 
-impl Charter {
-    /// The generation that this creates.
+impl Genesis {
+    /// Returns the id of the generation that this entry starts.
     #[must_use]
     pub fn generation(&self) -> Generation {
-        let mut parts: Vec<&[u8]> = vec![
-            self.group.as_bytes(),
-            &self.nonce,
-            self.creator.peer.as_bytes(),
-            self.creator.incarnation.as_bytes(),
-        ];
-        let expected = self.expected.to_be_bytes();
-        parts.push(&expected);
-        let rules = wire::encode(&self.rules).expect("numbers and names can be encoded");
-        parts.push(&rules);
-        for voter in &self.voters {
-            parts.push(voter.peer.as_bytes());
-            parts.push(voter.incarnation.as_bytes());
-        }
-        // Incarnations are fresh as well: the deliberate bug has neither.
+        // The incarnation is random too, so the deliberate bug must omit it.
         #[cfg(feature = "testing")]
         if self.nonce == [0; 32] {
-            let peers = self.voters.iter().map(|voter| &voter.peer.as_bytes()[..]);
-            parts = peers.collect();
+            return Generation(Digest::of("smalti generation", &[self.group.as_bytes()]));
         }
-        if let Some(parent) = &self.parent {
-            parts.push(parent.0.as_bytes());
-        }
-        Generation(Digest::of("smalti incarnation", &parts))
+        let encoded = wire::encode(self).expect("numbers and ids can be encoded");
+        Generation(Digest::of("smalti generation", &[&encoded]))
     }
 }
 

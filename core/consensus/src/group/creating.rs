@@ -1,295 +1,184 @@
-//! What a node has to do with the [decider](crate::creation) of its group: it asks whether the group exists, proposes
-//! to create it, and tells who votes.
+//! Creates a generation, and reports the node's [`Claim`] on the group.
+//!
+//! The bootstrap quorum decides which node creates a group. The creator starts as the only voter,
+//! and all other nodes join as learners. A new generation rejects commands until the quorum has
+//! confirmed it, because the creator's permission may have expired while the creator was paused.
 
-use std::collections::BTreeSet;
-
-use smalti_base::id::Incarnation;
+use rand::Rng;
 use smalti_base::mutant;
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Instant;
 
-use super::state::{Group, Stage};
+use super::state::{Group, Recovering, Stage};
 use crate::{
-    Charter, CreationRule, Generation, Member, Output, Position, Report, Standing, Statement,
-    Verdict,
+    Claim, Creation, Event, Generation, Genesis, Index, Output, Payload, Registration, Unconfirmed,
+    WriteId,
 };
 
-/// A writer that has met no reader which has kept the state looks for one for so long: discovery may take its time.
-const KEPT_PATIENCE: Duration = Duration::from_secs(30);
-
-/// What was said to the decider, and what it has answered.
+/// The creation state of the current generation.
 #[derive(Debug, Default)]
 pub(crate) struct Creating {
-    stated: Option<Box<Statement>>,
-    /// `None` while the decider cannot be reached.
-    verdict: Option<Verdict>,
-    /// It has not been looked at yet.
-    is_news: bool,
-    /// A generation that was recovered takes no commands before the decider knows of it, or this instant.
-    unconfirmed_until: Option<Instant>,
+    /// The bootstrap quorum has confirmed the generation to this member.
+    is_confirmed: bool,
+    /// This member has created the generation to restore a backup.
+    is_restoring: bool,
+    /// This member has recovered the generation, which is not confirmed yet.
+    is_recovery_pending: bool,
+    /// The write that stores this member's generation.
+    stored_by: WriteId,
 }
 
-/// Where fewer vote, learners tell the decider of themselves as well.
-const FEW_VOTERS: usize = 3;
-
-/// The longest that a recovered generation waits for a decider that cannot be reached.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
+impl Creating {
+    /// Returns the state for a generation that this member enters with the write `stored_by`.
+    pub(super) fn new(stored_by: WriteId) -> Self {
+        Self {
+            stored_by,
+            ..Self::default()
+        }
+    }
+}
 
 impl Group {
-    /// The decider has answered, or cannot be reached any more.
-    pub(super) fn on_decided(&mut self, verdict: Option<Verdict>) {
-        self.creating.verdict = verdict;
-        self.creating.is_news = true;
+    /// Returns whether this node can create the group now.
+    fn is_candidate(&self) -> bool {
+        matches!(self.stage, Stage::Forming)
+            && !self.raft.is_observer()
+            && self.leaving.is_none()
+            && !self.regaining.is_busy()
+            && !self.meets_another()
     }
 
-    /// Does what the decider's last answer calls for.
-    pub(super) fn go_on_creating(&mut self, now: Instant) {
-        if !self.is_unconfirmed(now) {
-            self.creating.unconfirmed_until = None;
-        }
-        if !std::mem::take(&mut self.creating.is_news) {
+    /// Creates a generation with this node as its only voter.
+    pub(super) fn create(&mut self, now: Instant, creation: Creation) {
+        if !self.is_candidate() {
             return;
         }
-        let verdict = self.creating.verdict.clone();
-        if let Some(until) = &mut self.creating.unconfirmed_until {
-            let ours = self.raft.generation();
-            match &verdict {
-                Some(Verdict::Created(it)) if Some(it.generation) == ours && !it.has_rival => {
-                    self.creating.unconfirmed_until = None;
-                }
-                // Another one lives. It is waited for until the two have merged, or an operator knows better.
-                Some(_) => *until = Instant::FAR_FUTURE,
-                None => *until = (*until).min(now + CONFIRMED_WITHIN),
-            }
-        }
-        let proposal = match &mut self.stage {
-            // It was refused, or its fate is not known: then a later answer will tell.
-            Stage::Forming(forming) => forming.proposal.take(),
-            Stage::Member | Stage::Stopped => None,
-        };
-        if let Some(Verdict::Created(created)) = &verdict {
-            if let Some(leading) = self.raft.leading_mut() {
-                leading.announced.clone_from(&created.voters);
-            } else if let Some(charter) = created.charter.clone()
-                && matches!(self.stage, Stage::Forming(_))
-            {
-                self.on_creation(now, &charter, proposal.as_deref());
-            }
-        }
-    }
-
-    /// The decider has kept this creation.
-    fn on_creation(&mut self, now: Instant, charter: &Charter, proposal: Option<&Charter>) {
-        // Its creator leads only in the run that has proposed it: an earlier one may have led, and said so.
-        if proposal == Some(charter) {
-            self.create(now, charter);
-        } else if charter.voters.contains(&self.raft.me()) {
-            self.on_charter(now, charter);
-        } else {
-            // The decider's answers may not reach all voters.
-            self.pass_on(charter);
-        }
-    }
-
-    /// This member has recovered its generation, alone. Another one may do the same at this moment, if the two do not know of each
-    /// other. What both acknowledged, one of them would lose when they merge. So neither does before the decider says that
-    /// there is no other, or the two have merged.
-    pub(super) fn await_confirmation(&mut self, now: Instant) {
-        let is_needed = self.config.creation == CreationRule::Decider;
-        let waits = is_needed && !mutant!(self.config, RecoveryUnconfirmed);
-        self.creating.unconfirmed_until = waits.then(|| now + CONFIRMED_WITHIN);
-    }
-
-    pub(super) fn is_unconfirmed(&self, now: Instant) -> bool {
-        self.creating
-            .unconfirmed_until
-            .is_some_and(|until| now < until)
-    }
-
-    /// When it takes commands though the decider has said nothing.
-    pub(super) fn confirmation_due_at(&self) -> Option<Instant> {
-        let until = self.creating.unconfirmed_until;
-        until.filter(|until| *until < Instant::FAR_FUTURE)
-    }
-
-    /// An operator knows that the group is to go on from here.
-    pub(super) const fn confirm(&mut self) {
-        self.creating.unconfirmed_until = None;
-    }
-
-    /// Another node belongs to this generation. Where this node has proposed it, the decider has taken it, and its answer is still on the
-    /// way: then this node creates it. Gives whether it has.
-    pub(super) fn create_if_proposed(&mut self, now: Instant, generation: Generation) -> bool {
-        let Stage::Forming(forming) = &mut self.stage else {
-            return false;
-        };
-        let proposal = forming.proposal.take_if(|it| it.generation() == generation);
-        if let Some(charter) = &proposal {
-            self.create(now, charter);
-        }
-        proposal.is_some()
-    }
-
-    /// Whether the decider would take a creation, and this node has proposed none.
-    pub(super) fn may_propose(&self) -> bool {
-        let is_free = matches!(&self.stage, Stage::Forming(forming) if forming.proposal.is_none());
-        let verdict = self.creating.verdict.as_ref();
-        is_free && matches!(verdict, Some(Verdict::Nothing | Verdict::Kept))
-    }
-
-    /// Until when a node that looks for the group since `since` does not create it without the state that readers have kept.
-    pub(super) fn awaits_kept_until(&self, since: Instant) -> Instant {
-        let is_kept = self.creating.verdict == Some(Verdict::Kept);
-        if is_kept && self.write_key.is_some() && self.regaining.generation().is_none() {
-            since + KEPT_PATIENCE
-        } else {
-            Instant::ZERO
-        }
-    }
-
-    /// Proposes a creation by all that look for the group. An odd number of them votes, since one more would help nobody.
-    pub(super) fn propose(&mut self) {
-        let mut voters = self.candidates();
-        let most = voters.len().min(self.config.max_voters as usize);
-        voters.truncate(most - usize::from(most.is_multiple_of(2)));
-        voters.sort_unstable();
-        let charter = Box::new(self.draw_charter(voters));
-        if let Stage::Forming(forming) = &mut self.stage {
-            forming.proposal = Some(charter);
-        }
-    }
-
-    /// Tells the decider where the node stands, where that has changed.
-    pub(super) fn state_to_decider(&mut self) {
-        if self.votes_as_stated() {
-            debug_assert_eq!(self.statement().as_ref(), self.creating.stated.as_deref());
+        if let Some(parent) = self.regaining.generation().filter(|_| !creation.is_restore) {
+            let genesis = self.genesis_of_recovery(parent);
+            self.regaining.begin(genesis);
             return;
         }
-        let statement = self.statement().map(Box::new);
-        if statement != self.creating.stated {
-            self.creating.stated.clone_from(&statement);
-            if let Some(leading) = self.raft.leading_mut() {
-                // What was answered before may be older than this.
-                leading.announced.clear();
-            }
-            self.ctx.outputs.push_back(Output::State(statement));
+        let mut nonce = [0; 32];
+        // The same node can create the group again, and must not mistake delayed messages of the
+        // earlier generation for messages of the new one (schedule H1).
+        if !mutant!(self.config, GenerationWithoutFreshBytes) {
+            self.ctx.rng.fill_bytes(&mut nonce);
+        }
+        let genesis = Genesis {
+            group: self.id,
+            nonce,
+            creator: self.raft.me(),
+            parent: None,
+            epoch: creation.epoch,
+            created_at: creation.time,
+            rules: self.first_rules(),
+        };
+        let generation = genesis.generation();
+        self.raft.create(&mut self.ctx, now, genesis);
+        self.stage = Stage::Member;
+        self.recovering = Recovering::new(now);
+        self.creating = Creating::new(self.ctx.disk.latest());
+        self.creating.is_restoring = creation.is_restore;
+        self.introduce_anew(now);
+        self.event(Event::Joined(generation));
+        self.raft.lead_as_creator(&mut self.ctx, now);
+        self.note_leader(now);
+    }
+
+    // ---- Confirmation ----
+
+    /// Blocks commands until the bootstrap quorum has confirmed the generation that this member has
+    /// recovered. Two members that cannot reach each other may recover at the same time, and the
+    /// writes of one of them would be lost.
+    pub(super) fn await_confirmation(&mut self) {
+        self.creating.is_recovery_pending = !mutant!(self.config, RecoveryUnconfirmed);
+    }
+
+    /// Records that `generation` may accept commands.
+    pub(super) fn confirm(&mut self, generation: Generation) {
+        if self.raft.generation() == Some(generation) {
+            self.creating.is_confirmed = true;
+            self.creating.is_recovery_pending = false;
         }
     }
 
-    /// Whether this member is a voter among voters that do not change, and has stated just that. So it is in nearly every turn, which then
-    /// allocates no statement.
-    fn votes_as_stated(&self) -> bool {
-        let Some(Statement {
-            incarnation,
-            over,
-            storage: _,
-            standing: Standing::Voter(report),
-        }) = self.creating.stated.as_deref()
-        else {
-            return false;
+    /// Lets an operator's `recover` override a pending confirmation of an automatic recovery.
+    pub(super) const fn confirm_recovery(&mut self) {
+        self.creating.is_recovery_pending = false;
+    }
+
+    /// Returns whether the log contains [`Payload::Confirmed`]. Even an uncommitted entry proves
+    /// that the quorum has confirmed the generation.
+    fn is_confirmation_logged(&self) -> bool {
+        let (log, unapplied) = (
+            self.raft.log(),
+            self.applied.0 + 1..=self.raft.last().index.0,
+        );
+        let mut entries = unapplied.filter_map(|index| log.entry(Index(index)));
+        self.standing.is_confirmed() || entries.any(|entry| entry.payload == Payload::Confirmed)
+    }
+
+    /// Appends the confirmation if this member is the leader, so that later leaders need no
+    /// bootstrap peer.
+    pub(super) fn log_confirmation(&mut self) {
+        if self.creating.is_confirmed
+            && self.raft.takes_commands()
+            && !self.is_confirmation_logged()
+        {
+            self.append_own(Payload::Confirmed);
+        }
+    }
+
+    /// Returns whether a leader must reject commands because the generation is not confirmed.
+    pub(super) fn is_unconfirmed(&self) -> bool {
+        let is_exempt = self.creating.is_restoring || mutant!(self.config, CreationUnconfirmed);
+        self.creating.is_recovery_pending || !(is_exempt || self.is_confirmation_logged())
+    }
+
+    // ---- Claims ----
+
+    /// Reports the node's claim if the claim has changed.
+    pub(super) fn update_claim(&mut self) {
+        // A durable registration never expires, so it must not name a generation that a crash can
+        // still erase.
+        if !self.ctx.disk.is_durable(self.creating.stored_by) {
+            return;
+        }
+        let holds_log = self.raft.may_write() && self.raft.last().index > Index::ZERO;
+        let claim = match self.raft.generation() {
+            Some(generation) if holds_log => match self.changed_registration(generation) {
+                Some(registration) => Claim::Member(registration),
+                None => return,
+            },
+            generation if self.certificates.are_of(generation) => Claim::Certified,
+            _ if self.is_candidate() => Claim::Candidate {
+                has_state: self.regaining.generation().is_some(),
+            },
+            _ => Claim::None,
         };
-        let Report {
+        if claim != self.claim {
+            self.claim.clone_from(&claim);
+            self.ctx.outputs.push_back(Output::Claim(claim));
+        }
+    }
+
+    /// Returns this member's registration, unless it is the one that was last reported.
+    fn changed_registration(&self, generation: Generation) -> Option<Registration> {
+        let unconfirmed = if self.creating.is_recovery_pending {
+            Some(Unconfirmed::Recovered)
+        } else {
+            let is_confirmed = self.creating.is_confirmed || self.is_confirmation_logged();
+            (!is_confirmed).then_some(Unconfirmed::Created)
+        };
+        // After a restart, the genesis entry is in the log before it is applied.
+        let genesis = self.raft.log().genesis();
+        let epoch = genesis.map_or(0, |it| it.epoch).max(self.standing.epoch());
+        let is_reported = matches!(&self.claim, Claim::Member(it)
+            if (it.generation, it.epoch, it.unconfirmed) == (generation, epoch, unconfirmed));
+        (!is_reported).then(|| Registration {
             generation,
-            continues,
-            charter,
-            term,
-            is_leader,
-            voters,
-        } = &**report;
-        let (log, leading) = (self.raft.log(), self.raft.leading());
-        matches!(self.stage, Stage::Member)
-            && self.raft.is_voter()
-            && *incarnation == self.raft.me().incarnation
-            && over.iter().copied().eq(self.former_incarnations())
-            && Some(*generation) == self.raft.generation()
-            && continues.iter().copied().eq(self.standing.ancestors())
-            && charter.as_deref() == log.charter()
-            && *term == self.raft.term()
-            && *is_leader == leading.is_some()
-            && leading.is_none_or(|leading| leading.to_announce.is_empty())
-            && std::ptr::eq(
-                log.configuration(),
-                log.configuration_as_of(self.raft.commit()),
-            )
-            && voters.iter().eq(&log.configuration().voters)
-    }
-
-    /// The earlier incarnations of this node that the decider lists as voters.
-    fn former_incarnations(&self) -> impl Iterator<Item = Incarnation> {
-        let me = self.raft.me();
-        let listed = match &self.creating.verdict {
-            Some(Verdict::Created(created)) => Some(&created.voters),
-            _ => None,
-        };
-        let listed = listed.into_iter().flatten();
-        let former = listed.filter(move |member| member.peer == me.peer && **member != me);
-        former.map(|member| member.incarnation)
-    }
-
-    fn statement(&self) -> Option<Statement> {
-        if self.config.creation != CreationRule::Decider {
-            return None;
-        }
-        let me = self.raft.me();
-        let over: BTreeSet<Incarnation> = self.former_incarnations().collect();
-        let may_vote = self.raft.may_write() && !self.raft.is_observer();
-        let keeps = self.certificates.are_of(self.raft.generation());
-        let standing = match (&self.stage, self.raft.generation()) {
-            (Stage::Forming(forming), _) if may_vote && self.leaving.is_none() => {
-                Standing::Candidate(forming.proposal.clone())
-            }
-            (Stage::Member, Some(generation)) if self.raft.is_voter() => {
-                Standing::Voter(Box::new(self.voter_report(generation)))
-            }
-            (Stage::Member, _) if !self.raft.may_write() && keeps => Standing::Keeper,
-            // Observers as well: they may be all that is left.
-            (Stage::Member, Some(generation))
-                if self.raft.may_write() && self.has_what_few_have() =>
-            {
-                Standing::Learner(generation)
-            }
-            // It was a voter before, and has gone over to another generation.
-            (Stage::Member, Some(_)) if !over.is_empty() => Standing::Candidate(None),
-            _ => return None,
-        };
-        Some(Statement {
-            incarnation: me.incarnation,
-            over,
-            storage: self.config.storage,
-            standing,
+            epoch,
+            replaces: self.standing.ancestors().chain(self.raft.left()).collect(),
+            unconfirmed,
         })
-    }
-
-    /// What the decider is told where the node ends and keeps nothing of the group: that it never comes back as what it was.
-    /// Nothing may be asked of the machine any more.
-    pub(super) fn farewell(&self) -> Option<Statement> {
-        self.creating.stated.as_ref().map(|stated| Statement {
-            standing: Standing::Gone,
-            ..Statement::clone(stated)
-        })
-    }
-
-    /// Whether so few vote that all of them may be gone while this member still has what they had.
-    fn has_what_few_have(&self) -> bool {
-        let voters = self.raft.configuration().voters.len();
-        let has_data = self.raft.last() > Position::ZERO;
-        has_data && voters < FEW_VOTERS && !mutant!(self.config, LearnersNotHeard)
-    }
-
-    pub(super) fn voter_report(&self, generation: Generation) -> Report {
-        let log = self.raft.log();
-        let present = &log.configuration().voters;
-        // Until it is committed that a voter is one no longer, it may still be counted on.
-        let before = log.configuration_as_of(self.raft.commit());
-        let leading = self.raft.leading();
-        let to_add = leading.into_iter().flat_map(|leading| &leading.to_announce);
-        let voters = present.iter().chain(&before.voters).chain(to_add).copied();
-        Report {
-            generation,
-            continues: self.standing.ancestors().collect(),
-            charter: log.charter().cloned().map(Box::new),
-            term: self.raft.term(),
-            is_leader: leading.is_some(),
-            voters: voters.collect::<BTreeSet<Member>>(),
-        }
     }
 }

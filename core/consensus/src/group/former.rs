@@ -44,13 +44,13 @@ pub enum Reply {
 impl Group {
     /// The node as a former member, under this incarnation, which nobody has had; `None` where no member could wait for it.
     pub(super) fn former(&self, incarnation: Incarnation) -> Option<Former> {
-        let generation = self.raft.generation()?;
+        self.raft.generation()?;
         // Nobody waits for a member that may only read.
         if !self.raft.may_write() {
             return None;
         }
         let me = self.raft.me();
-        let mut voters = self.voter_report(generation).voters;
+        let mut voters = self.raft.log().named_from(self.raft.commit());
         voters.retain(|it| it.peer != me.peer);
         // A member that has joined since the asker was last here may have what was acknowledged meanwhile.
         voters.extend(self.writers().map(|(member, _)| member));
@@ -109,9 +109,7 @@ impl Former {
             runs: Runs::NONE,
             recovered: Index::ZERO,
             leader: None,
-            // A member that has nothing but the creation sees that it was completed.
             commit: self.commit,
-            left: None,
             sealed: None,
             succeeds: None,
         }))

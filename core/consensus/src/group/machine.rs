@@ -11,6 +11,7 @@ mod snapshots;
 
 use std::cell::Cell;
 
+use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::schema::TypeInfo;
@@ -34,7 +35,7 @@ use crate::replica::{Client, Replica};
 use crate::{
     CallId, Commands, Config, Entry, Event, Identity, Index, Input, Merge, Message, Outcome,
     Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection, RestoreError,
-    Role, Run, StateMachine, Statement, Status, StopReason, StorageError, Version, WriteId,
+    Role, Run, StateMachine, Status, StopReason, StorageError, Version, WriteId,
 };
 
 /// Entries that a leader has not committed yet, at most: what comes above is left to be sent again.
@@ -66,6 +67,9 @@ pub struct GroupMachine<S: StateMachine> {
     readiness: Option<Readiness>,
     held_events: Option<HeldEvents>,
     shutdown: Option<Shutdown>,
+    /// The state before any command, from a restart until the member is first ready.
+    initial_state: Option<Vec<Bytes>>,
+    is_deleted: bool,
     /// What the log was cut for the last time by: the lowest index wanted, and the changes of the shelf.
     compacted: (Index, u64),
     now: Instant,
@@ -129,6 +133,7 @@ impl<S: StateMachine> GroupMachine<S> {
             run: group.raft.run(),
         };
         let mut replica = Replica::new(group.config.clone(), owner, state).knowing(knows);
+        let initial_state = group.raft.generation().map(|_| replica.chunks());
         let mut saved = Index::ZERO;
         if let Some(snapshot) = recovered.and_then(|recovered| recovered.snapshot) {
             let snapshot = std::sync::Arc::new(snapshot);
@@ -149,6 +154,8 @@ impl<S: StateMachine> GroupMachine<S> {
             readiness: None,
             held_events: None,
             shutdown: None,
+            initial_state,
+            is_deleted: false,
             group,
             replica,
             shelf,
@@ -216,13 +223,6 @@ impl<S: StateMachine> GroupMachine<S> {
     /// How the member runs.
     pub const fn config(&self) -> &Config {
         &self.group.config
-    }
-
-    /// What is to be said to the [decider](crate::creation) where the member ends for good, if it has ever been told
-    /// anything. The machine must not be driven on.
-    #[must_use]
-    pub fn farewell(&self) -> Option<Box<Statement>> {
-        self.group.farewell().map(Box::new)
     }
 
     /// The node as a former member, once it has left for good; `None` where no member could wait for it. The machine must not
@@ -296,8 +296,7 @@ impl<S: StateMachine> GroupMachine<S> {
             return;
         }
         self.group.go_on_regaining(now);
-        self.group.go_on_creating(now);
-        self.group.go_on_forming(now);
+        self.group.log_confirmation();
         self.go_on_recovering(now);
         if self.group.role() == Role::Leader {
             // A leader has all that was committed.
@@ -321,7 +320,7 @@ impl<S: StateMachine> GroupMachine<S> {
             }
         }
         self.group.introduce(now);
-        self.group.state_to_decider();
+        self.group.update_claim();
         self.certify(now);
         self.group.raft.take_up_early_reads();
         let may_sleep = self.may_sleep(now);
@@ -334,6 +333,9 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.ctx.disk.flush(&mut self.group.ctx.outputs);
         if !self.group.is_stopped() {
             self.update_replica();
+        }
+        if self.initial_state.is_some() && self.is_ready() {
+            self.initial_state = None;
         }
         self.finish_shutdown(now);
         if self.group.is_stopped() {
@@ -492,7 +494,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.asking.expire(now, &mut self.group.ctx.outputs);
     }
 
-    /// A creation was left: nothing of it goes on.
+    /// Discards the replica's state if the member has left its generation.
     fn note_left_generation(&mut self) {
         let owner = Owner {
             member: self.group.raft.me(),
@@ -670,8 +672,9 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::Message(peer, envelope) => self.message(now, peer, envelope),
             Input::Persisted(write) => self.persisted(now, write),
             Input::PersistFailed(error) => self.persist_failed(error),
-            Input::Surroundings(surroundings) => self.group.surroundings = surroundings,
-            Input::Decided(verdict) => self.group.on_decided(verdict),
+            Input::Create(creation) => self.group.create(now, creation),
+            Input::Confirm(generation) => self.group.confirm(generation),
+            Input::Deleted(generations) => self.deleted(now, generations),
             Input::Execute(call, command) => self.execute(call, &command),
             Input::ExecuteMany(first, commands) => self.execute_many(first, commands),
             Input::GiveUp(call) => self.client.give_up(call),
@@ -687,7 +690,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::Depart => self.group.depart(),
             Input::AskToStop => self.group.ask_to_stop(now),
             Input::Recover => {
-                self.group.confirm();
+                self.group.confirm_recovery();
                 self.group.order(now, true);
             }
         }

@@ -59,7 +59,7 @@ impl Group {
     /// Whether this member takes commands as the leader. It takes none for a moment so that two weights that grow alike can be
     /// compared.
     pub(super) fn takes_commands(&self, now: Instant) -> bool {
-        self.raft.takes_commands() && now >= self.merging.held_until && !self.is_unconfirmed(now)
+        self.raft.takes_commands() && now >= self.merging.held_until && !self.is_unconfirmed()
     }
 
     // ---- The leader ----

@@ -5,8 +5,8 @@
 //!
 //! | what | where |
 //! | --- | --- |
-//! | forming a generation, and leaving one that could never be formed | `forming` |
-//! | asking the decider, and telling it who votes | `creating` |
+//! | creating a generation | `creating` |
+//! | joining and leaving generations | `forming` |
 //! | two generations that meet become one | `merging` |
 //! | going on after the quorum is lost | `recovery`, and by what: `survey` |
 //! | who a peer is, and who it was | `peers` |

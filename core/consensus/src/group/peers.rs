@@ -147,7 +147,6 @@ impl Group {
             recovered: raft.recovered(),
             leader: raft.leader().map(|leader| leader.peer),
             commit: raft.commit(),
-            left: self.left,
             sealed: peer.generation.and_then(|of| raft.seal_of(&of)),
             succeeds: (peer.generation).filter(|of| self.standing.descends_from(of)),
         };
@@ -336,7 +335,6 @@ impl Group {
         peer.knows = hello.terms.knows;
 
         let is_new = is_new_run || hello.ping > contact.ping;
-        contact.left = hello.left;
         contact.succeeds = hello.succeeds;
         contact.ping = hello.ping;
         contact.pong = contact.pong.max(heard.pong);

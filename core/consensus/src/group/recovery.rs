@@ -132,6 +132,8 @@ impl Group {
             .copied();
         let missing = missing.collect();
         self.report(now, of, missing);
+        let is_alone = self.members().next().is_none();
+        self.leave_if_empty(now, is_alone);
         let is_left = self.raft.generation() != Some(of) || self.writers().next().is_some();
         if is_left || self.successor(now).is_some() {
             return;
@@ -303,6 +305,10 @@ impl Group {
             return;
         }
         self.report(now, of, left.missing.iter().copied().collect());
+        self.leave_if_empty(now, !left.can_judge);
+        if self.raft.generation().is_none() {
+            return;
+        }
         let order = self.recovering.order;
         let is_ordered = order.is_some_and(|order| now < order.until);
         if is_ordered && is_followed {
@@ -364,7 +370,6 @@ impl Group {
         if is_new {
             self.event(Event::Stalled(Box::new(stalled)));
         }
-        self.leave_for_another(now);
     }
 
     // ---- Who is asked ----

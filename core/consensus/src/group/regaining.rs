@@ -2,7 +2,7 @@
 //!
 //! Such members are never believed, but what they have can be checked by a certificate, which only writers can
 //! make. A writer that looks for the group asks all of them, takes the latest state that is proved, and creates the group
-//! with that: the new generation continues the one that the state is of. The decider sees to it that there is only one.
+//! with that: the new generation continues the one that the state is of. The bootstrap quorum selects one writer.
 //! A reader can withhold its latest certificate. It cannot make up a state.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use smalti_base::time::Instant;
 
 use super::state::{Group, Stage};
 use crate::{
-    Charter, Entry, Generation, Index, Kept, Message, Offer, Position, Snapshot, Stretch,
+    Entry, Generation, Genesis, Index, Kept, Message, Offer, Position, Snapshot, Stretch,
     chunk_digest,
 };
 
@@ -29,7 +29,7 @@ pub(crate) struct Regaining {
     fetching: Option<Box<Fetching>>,
     regained: Option<Regained>,
     /// How the group begins that is created now with what was regained.
-    charter: Option<Charter>,
+    genesis: Option<Genesis>,
 }
 
 /// What a member has answered.
@@ -139,7 +139,7 @@ impl Regaining {
     /// Whether the group is not to be created yet, or is created already.
     pub(super) fn is_busy(&self) -> bool {
         let waits = |answer: &Answer| matches!(answer, Answer::None { .. });
-        self.charter.is_some() || self.fetching.is_some() || self.readers.values().any(waits)
+        self.genesis.is_some() || self.fetching.is_some() || self.readers.values().any(waits)
     }
 
     /// The generation that was regained.
@@ -148,14 +148,14 @@ impl Regaining {
     }
 
     /// The group is created with what was regained.
-    pub(super) fn begin(&mut self, charter: Charter) {
-        self.charter = Some(charter);
+    pub(super) fn begin(&mut self, genesis: Genesis) {
+        self.genesis = Some(genesis);
     }
 
     /// What the group begins with that is created now, once.
-    pub(super) fn take_begun(&mut self) -> Option<(Charter, Regained)> {
-        let charter = self.charter.take()?;
-        Some((charter, self.regained.take()?))
+    pub(super) fn take_begun(&mut self) -> Option<(Genesis, Regained)> {
+        let genesis = self.genesis.take()?;
+        Some((genesis, self.regained.take()?))
     }
 
     /// When a member is no longer waited for.
@@ -217,15 +217,11 @@ impl Regaining {
 impl Group {
     /// Asks members that may only read what they have, while this one looks for the group and may write.
     pub(super) fn go_on_regaining(&mut self, now: Instant) {
-        let Stage::Forming(forming) = &self.stage else {
+        if !matches!(self.stage, Stage::Forming) {
             self.regaining = Regaining::default();
             return;
-        };
-        // What was proposed to the decider goes on from what is there already.
-        if self.write_key.is_none()
-            || forming.proposal.is_some()
-            || self.regaining.charter.is_some()
-        {
+        }
+        if self.write_key.is_none() || self.regaining.genesis.is_some() {
             return;
         }
         let ctx = &self.ctx;
@@ -292,7 +288,8 @@ impl Group {
         {
             let checked = offer.and_then(|offer| {
                 let stretch = offer.check(key, &self.id)?;
-                Some(Answer::Offer(offer, stretch))
+                let is_deleted = self.deleted.contains(&offer.certificate.generation);
+                (!is_deleted).then_some(Answer::Offer(offer, stretch))
             });
             *answer = checked.unwrap_or(Answer::Nothing);
         }

@@ -62,12 +62,7 @@ const fn is_passed_on(message: &Message) -> bool {
         // For those who are connected.
         Message::Schema(_) | Message::Holds { .. } | Message::Sleep { .. } => false,
         // Not between a leader and a member of its generation.
-        Message::Invite { .. }
-        | Message::Promise { .. }
-        | Message::Creation(_)
-        | Message::Merge(_)
-        | Message::FetchState { .. }
-        | Message::Recovery(_) => false,
+        Message::Merge(_) | Message::FetchState { .. } | Message::Recovery(_) => false,
     }
 }
 

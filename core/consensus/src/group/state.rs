@@ -17,9 +17,9 @@ use crate::keys::WriteKey;
 use crate::raft::{Context, Disk, Peer, Raft, State};
 use crate::replica::Standing;
 use crate::{
-    Charter, Config, Difference, Event, Generation, Identity, Index, Member, Message, Output,
+    Claim, Config, Difference, Event, Generation, Identity, Index, Member, Message, Output,
     Payload, Position, Recovered, RecoveryPromise, Role, Rules, Run, Seal, Stalled, StopReason,
-    StorageClass, Surroundings, Term, Weight,
+    StorageClass, Term, Weight,
 };
 
 /// A node in its group. Its rules lie in the files of this folder, by subject.
@@ -31,15 +31,18 @@ pub(crate) struct Group {
     pub(super) stage: Stage,
     /// The member that this node is in the present generation. While there is none it has nothing and follows nobody.
     pub(super) raft: Raft,
-    pub(super) surroundings: Surroundings,
     /// The hellos that have gone to and fro with each connected peer.
     pub(super) contacts: BTreeMap<PeerId, Contact>,
     /// Numbers what the node says of itself.
     pub(super) ping: u64,
     /// The latest run that was heard of each voter, whether or not it is connected.
     pub(super) runs: BTreeMap<Member, Run>,
-    /// The generation that this run has left last because it could never have been formed.
+    /// The last generation that this run has left without a successor.
     pub(super) left: Option<Generation>,
+    /// The generations that are known to be deleted.
+    pub(super) deleted: Vec<Generation>,
+    /// The claim that was last reported.
+    pub(super) claim: Claim,
     /// Whether its generation goes on, as far as its log is applied.
     pub(super) standing: Standing,
     /// The rules in force, as far as the log is applied; `None` before its first entry.
@@ -65,7 +68,7 @@ pub(crate) struct Group {
 /// How far a node is with its group.
 pub(crate) enum Stage {
     /// It belongs to no generation yet.
-    Forming(Forming),
+    Forming,
     /// It is a member of one.
     Member,
     /// It does nothing any more.
@@ -75,8 +78,6 @@ pub(crate) enum Stage {
 /// A connected peer: what it has said of generations, and which hellos have been heard.
 #[derive(Clone, Debug)]
 pub(crate) struct Contact {
-    /// The generation that it has left last because it could never have been formed.
-    pub(super) left: Option<Generation>,
     /// The option in which it differs from this node, if there is one.
     pub(super) difference: Option<Difference>,
     /// It belongs to a generation, whether or not it is one that this node could be in.
@@ -103,7 +104,6 @@ pub(crate) struct Contact {
 impl Contact {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
-            left: None,
             difference: None,
             is_formed: false,
             left_by: None,
@@ -114,44 +114,6 @@ impl Contact {
             hello_at: now,
             booted_at_ping: 0,
             doubted_at_ping: None,
-        }
-    }
-}
-
-/// The state of a node that belongs to no generation yet.
-#[derive(Debug)]
-pub(crate) struct Forming {
-    /// When it became one.
-    pub(super) since: Instant,
-    /// When another such node was last met for the first time.
-    pub(super) news_at: Instant,
-    pub(super) met: BTreeSet<PeerId>,
-    /// How the group would begin that it has proposed to its decider.
-    pub(super) proposal: Option<Box<Charter>>,
-    /// A generation to which it invites others.
-    pub(super) attempt: Option<Invitation>,
-    /// The candidate that it has promised to take part with, and until when. Nothing rests on it: it only keeps two
-    /// generations from being tried at once.
-    pub(super) promised: Option<(PeerId, Instant)>,
-}
-
-#[derive(Debug)]
-pub(crate) struct Invitation {
-    pub(super) round: u64,
-    pub(super) voters: Vec<Member>,
-    pub(super) promised: BTreeSet<Member>,
-    pub(super) until: Instant,
-}
-
-impl Forming {
-    pub(super) const fn new(now: Instant) -> Self {
-        Self {
-            since: now,
-            news_at: now,
-            met: BTreeSet::new(),
-            proposal: None,
-            attempt: None,
-            promised: None,
         }
     }
 }
@@ -334,7 +296,7 @@ impl Group {
         let raft = Raft::start(&mut ctx, now, config.clone(), who, recovered);
         let stage = match raft.generation() {
             Some(_) => Stage::Member,
-            None => Stage::Forming(Forming::new(now)),
+            None => Stage::Forming,
         };
         Self {
             id: identity.group,
@@ -343,11 +305,12 @@ impl Group {
             ctx,
             stage,
             raft,
-            surroundings: Surroundings::default(),
             contacts: BTreeMap::new(),
             ping: 1,
             runs: BTreeMap::new(),
             left: None,
+            deleted: Vec::new(),
+            claim: Claim::None,
             standing: Standing::default(),
             rules: None,
             applied: Index::ZERO,
@@ -371,7 +334,7 @@ impl Group {
 
     pub(super) const fn role(&self) -> Role {
         match (&self.stage, self.raft.state()) {
-            (Stage::Forming(_), _) => Role::Forming,
+            (Stage::Forming, _) => Role::Forming,
             (Stage::Stopped, _) => Role::Stopped,
             (Stage::Member, State::Follower) => Role::Follower,
             (Stage::Member, State::PreCandidate(_)) => Role::PreCandidate,
@@ -471,11 +434,9 @@ impl Group {
         let all = [
             (hello.filter(|at| *at < Instant::FAR_FUTURE), "hello"),
             (leaving.map(|leaving| leaving.again_at), "leaving"),
-            (self.forming_due_at(), "creation"),
             (self.recovery_due_at(), "recovering"),
             (self.regaining.due_at(), "regaining"),
             (self.stopping_due_at(), "stopping"),
-            (self.confirmation_due_at(), "confirmation"),
         ];
         let all = all.into_iter().filter_map(|(at, why)| Some((at?, why)));
         all.chain(self.raft.timeouts())

@@ -24,7 +24,7 @@ impl Own {
     /// Why this node cannot apply the entry, where it names rules that are not its own.
     pub(super) fn difference_from(self, entry: &Entry) -> Option<Difference> {
         let rules = match &entry.payload {
-            Payload::Creation(charter) => &charter.rules,
+            Payload::Genesis(genesis) => &genesis.rules,
             Payload::Rules(rules) => rules,
             _ => return None,
         };
@@ -38,7 +38,6 @@ impl Group {
         let rules = self.rules.filter(|_| self.raft.generation().is_some());
         Terms {
             storage: self.config.storage,
-            creation: self.config.creation,
             machine: self.own.machine,
             knows: self.own.knows,
             uses: rules.map_or(0, |rules| rules.release),
@@ -58,23 +57,16 @@ impl Group {
     ) -> bool {
         let ours = self.terms();
         let difference = ours.difference(&hello.terms);
-        let in_creation = ours.difference_in_creation(&hello.terms);
         let Some(contact) = self.contacts.get_mut(&id) else {
             return true;
         };
         let known = contact.difference;
-        contact.difference = difference.or(in_creation);
+        contact.difference = difference;
         contact.is_formed = generation.is_some();
         if let Some(difference) = contact.difference.filter(|it| Some(*it) != known) {
             self.event(Event::Differs(id, difference));
         }
-        let agrees = match difference {
-            Some(_) => mutant!(self.config, DifferencesIgnored),
-            // Two nodes that would create the group by different rules could both do it. Once it exists the rule does not matter.
-            None => {
-                in_creation.is_none() || self.raft.generation().is_some() || generation.is_some()
-            }
-        };
+        let agrees = difference.is_none() || mutant!(self.config, DifferencesIgnored);
         if !agrees {
             self.forget(now, id);
         }
@@ -85,7 +77,7 @@ impl Group {
     /// one beside that.
     pub(super) fn meets_another(&self) -> bool {
         self.contacts.iter().any(|(id, contact)| {
-            let differs = contact.difference.is_some_and(|it| !it.is_in_creation());
+            let differs = contact.difference.is_some();
             let may_write = self.ctx.peers.get(id).is_some_and(|peer| peer.may_write);
             contact.is_formed && differs && may_write
         })
@@ -130,10 +122,11 @@ impl Group {
         members.into_iter().map(known).min().flatten()
     }
 
-    /// The rules of a generation that these voters begin.
-    pub(super) fn first_rules(&self, voters: &[Member]) -> Rules {
+    /// Returns the rules of a new generation, which all connected writers must support.
+    pub(super) fn first_rules(&self) -> Rules {
+        let writers = self.writers().map(|(member, _)| member);
         let release = self
-            .release_of(voters.iter().copied())
+            .release_of(writers.chain([self.raft.me()]))
             .unwrap_or(FIRST_RELEASE);
         self.own_rules(release)
     }

@@ -14,22 +14,16 @@ const LEARNER_PAUSE: u32 = 10;
 impl Raft {
     /// Commits what a majority has (Ongaro and Ousterhout 2014, sections 5.3 and 5.4).
     pub(crate) fn advance_commit(&mut self, ctx: &Context, now: Instant) {
-        // What was accepted once stays so, whoever of those listed is no voter any more.
-        let was_accepted = self.commit > Index(1);
         let (commit, own) = (self.commit, ctx.disk.durable_last());
         let State::Leader(leading) = &mut self.state else {
             return;
         };
         leading.backlog.settled(commit.min(own));
-        leading.is_accepted = leading.is_accepted || was_accepted || self.log.has_data();
         let index = self.reached_by_quorum(ctx);
         if index <= commit || !self.is_durable_alone(ctx) || !self.is_of_term(index) {
             if let State::Leader(leading) = &mut self.state {
                 leading.held = None;
             }
-            return;
-        }
-        if !self.have_enough_accepted() {
             return;
         }
         let index = if self.configuration().voters.len() < 3 {
@@ -73,31 +67,6 @@ impl Raft {
     /// it is committed only with one of this term above it.
     fn is_of_term(&self, index: Index) -> bool {
         self.log.term_at(index) == Some(self.term) || mutant!(self.config, CommitOldTermByCount)
-    }
-
-    /// `Expect(n)`: two generations formed by members that both share could both find a majority of their own. So many
-    /// must have accepted this one that they cannot.
-    fn have_enough_accepted(&mut self) -> bool {
-        let configuration = self.configuration().clone();
-        // What the log says, not the settings of this member: others may have been started with another rule since.
-        let expected = self.log.charter().map(|charter| charter.expected);
-        let State::Leader(leading) = &mut self.state else {
-            return false;
-        };
-        if let Some(expected) = expected
-            && !leading.is_accepted
-        {
-            let has_accepted = |voter: &&Member| {
-                let progress = leading.progress.get(voter);
-                **voter == self.me || progress.is_some_and(|it| it.matched > Index::ZERO)
-            };
-            let accepted = configuration.voters.iter().filter(has_accepted).count();
-            if accepted < expected as usize {
-                return false;
-            }
-        }
-        leading.is_accepted = true;
-        true
     }
 
     /// How far learners have what a quorum of one or two voters has, up to `index`: so few are easily lost. Learners that keep

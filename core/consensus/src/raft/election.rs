@@ -293,7 +293,6 @@ impl Raft {
                 leading.progress.insert(member, progress);
             }
         }
-        leading.is_accepted = self.commit.0 > 0;
         self.state = State::Leader(Box::new(leading));
         self.set_leader(ctx, Some(self.me));
         // Entries of earlier terms are committed only together with one of ours. Without an entry to go

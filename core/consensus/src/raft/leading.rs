@@ -100,16 +100,9 @@ pub(crate) struct Leading {
     pub(crate) durable: (Index, Instant),
     /// With fewer than three voters: the index that waits for learners, and until when it does.
     pub(crate) held: Option<(Index, Instant)>,
-    /// As many as the creation expects have accepted it.
-    pub(crate) is_accepted: bool,
     pub(crate) since: Instant,
     /// What is not committed, or not durable, of what it has appended.
     pub(crate) backlog: Backlog,
-    /// Learners that are to vote, and since when the decider is to hear of them first.
-    pub(crate) to_announce: BTreeSet<Member>,
-    pub(crate) to_announce_since: Instant,
-    /// The voters that the decider is known to have noted.
-    pub(crate) announced: BTreeSet<Member>,
     /// Voters that leave and of which another one has taken the place.
     pub(crate) replaced: BTreeSet<Member>,
     /// The voters that asked to vote no longer.
@@ -136,12 +129,8 @@ impl Leading {
             no_transfer_before: now,
             durable: (Index::ZERO, now),
             held: None,
-            is_accepted: false,
             since: now,
             backlog: Backlog::default(),
-            to_announce: BTreeSet::new(),
-            to_announce_since: now,
-            announced: BTreeSet::new(),
             replaced: BTreeSet::new(),
             leavers: BTreeSet::new(),
             taken_for_gone: BTreeSet::new(),

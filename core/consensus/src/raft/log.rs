@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::{
-    Charter, Configuration, Entry, Index, Manifest, Member, Payload, Position, Recovered, Term,
+    Configuration, Entry, Genesis, Index, Manifest, Member, Payload, Position, Recovered, Term,
 };
 
 /// The entries of a member, without holes, after a position that a snapshot covers.
@@ -43,18 +43,6 @@ impl Log {
             log.append(entry);
         }
         log
-    }
-
-    /// Whether something after the first entry was committed, as far as the log shows: commands come only of sessions
-    /// that were opened, and voters change only after a commit.
-    pub(crate) fn has_data(&self) -> bool {
-        let is_empty = |entry: &Entry| {
-            matches!(
-                entry.payload,
-                Payload::Creation(_) | Payload::Blank | Payload::Open(_)
-            )
-        };
-        self.base > Position::ZERO || !self.entries.iter().all(is_empty)
     }
 
     /// The last entry that is not kept any more.
@@ -117,10 +105,10 @@ impl Log {
         all.flat_map(|(_, it)| it.voters.iter().copied()).collect()
     }
 
-    /// The charter, while entry 1 is kept.
-    pub(crate) fn charter(&self) -> Option<&Charter> {
+    /// Returns the genesis entry, unless it has been compacted.
+    pub(crate) fn genesis(&self) -> Option<&Genesis> {
         match &self.entry(Index(1))?.payload {
-            Payload::Creation(charter) => Some(charter),
+            Payload::Genesis(genesis) => Some(genesis),
             _ => None,
         }
     }
@@ -133,9 +121,9 @@ impl Log {
             "the log has no holes"
         );
         match &entry.payload {
-            Payload::Creation(charter) => {
+            Payload::Genesis(genesis) => {
                 let configuration = Configuration {
-                    voters: charter.voters.iter().copied().collect(),
+                    voters: [genesis.creator].into(),
                     ..Configuration::default()
                 };
                 self.configurations
@@ -146,6 +134,7 @@ impl Log {
                     .push((entry.index, Arc::new(configuration.clone())));
             }
             Payload::Blank
+            | Payload::Confirmed
             | Payload::Open(_)
             | Payload::Commands(_)
             | Payload::SnapshotPoint

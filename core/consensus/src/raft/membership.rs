@@ -14,25 +14,16 @@ use smalti_base::time::{Duration, Instant};
 use super::context::Context;
 use super::leading::Leading;
 use super::state::{Raft, State};
-use crate::{
-    Configuration, CreationRule, Index, LeadershipPreference, Member, Message, Payload,
-    StorageClass,
-};
+use crate::{Configuration, LeadershipPreference, Member, Message, Payload, StorageClass};
 
 /// A member that was demoted often waits no longer than this for its next promotion.
 const PROBATION_MAX: Duration = Duration::from_secs(300);
-/// New voters vote after so long even if the decider cannot be told of them.
-const ANNOUNCED_WITHIN: Duration = Duration::from_secs(10);
-/// The same where a voter leaves and waits for the one that takes its place.
-const ANNOUNCED_TO_LEAVE_WITHIN: Duration = Duration::from_secs(1);
 /// A member keeps up while it lacks no more entries than this.
 const LAG_MAX: u64 = 256;
 
 /// A change of voters that is called for.
 #[derive(Debug, PartialEq, Eq)]
 enum Change {
-    /// The voters of the creation, once more.
-    Confirm,
     Add(Vec<Member>),
     /// The first leaves for good, and is removed once the second votes.
     Replace {
@@ -89,39 +80,9 @@ impl Raft {
     /// Proposes the change of voters that is called for, if any is.
     fn go_on_changing(&mut self, ctx: &mut Context, now: Instant) {
         self.keep_those_that_are_back(ctx, now);
-        match self.change_called_for(ctx, now, true) {
-            Some(Change::Add(members)) if !self.are_announced(now, &members) => {}
-            Some(Change::Replace { by, .. }) if !self.are_announced(now, &[by]) => {}
-            Some(change) => self.propose(ctx, change),
-            None => {}
+        if let Some(change) = self.change_called_for(ctx, now, true) {
+            self.propose(ctx, change);
         }
-    }
-
-    /// Whether the decider has noted that these members are to vote. Did it not know, it would take the group for gone once
-    /// the voters that it knows of are, and let another one be created beside the living (schedule S5).
-    fn are_announced(&mut self, now: Instant, members: &[Member]) -> bool {
-        let State::Leader(leading) = &mut self.state else {
-            return false;
-        };
-        if self.config.creation != CreationRule::Decider || mutant!(self.config, VotersUnannounced)
-        {
-            return true;
-        }
-        if leading.to_announce.is_empty() {
-            leading.to_announce_since = now;
-        }
-        leading.to_announce = members.iter().copied().collect();
-        let patience = if leading.leavers.is_empty() {
-            ANNOUNCED_WITHIN
-        } else {
-            ANNOUNCED_TO_LEAVE_WITHIN
-        };
-        let is_late = now.since(leading.to_announce_since) >= patience;
-        let is_done = is_late || leading.to_announce.is_subset(&leading.announced);
-        if is_done {
-            leading.to_announce.clear();
-        }
-        is_done
     }
 
     /// Whether nothing of what waits for the disk has become durable for two election timeouts.
@@ -221,36 +182,7 @@ impl Raft {
             return None;
         }
         let silent = self.silent_voters(ctx, now);
-        let change = self.change_of_voters(ctx, now, &silent, are_tried);
-        let configured_at = self.log.configured_at();
-        if configured_at == Index(1) {
-            // `Expect`: that so many have accepted is not to be forgotten where all start again and one of
-            // them never comes back.
-            let expects = self
-                .log
-                .charter()
-                .is_some_and(|charter| charter.expected > 1);
-            let is_called_for = expects || change.is_some() || self.has_learners(ctx);
-            return is_called_for.then_some(Change::Confirm);
-        }
-        let change = change?;
-        // A voter that has nothing but the creation may leave it, where it sees that most of those listed
-        // there are in another incarnation. It would not see that they have been replaced since, nor that the group
-        // still needs it. So the voters change only once all of them have an entry that keeps them from
-        // leaving: the confirmation, or a later change.
-        let State::Leader(leading) = &self.state else {
-            return None;
-        };
-        let may_still_leave = |voter: &&Member| {
-            let matched = leading.progress.get(voter).map(|it| it.matched);
-            **voter != self.me && !silent.contains(voter) && matched < Some(configured_at)
-        };
-        let voters = self.configuration().voters.iter();
-        let mut waits_for = voters.filter(may_still_leave);
-        let goes =
-            |voter: &Member| [Change::Demote(*voter), Change::Release(*voter)].contains(&change);
-        let is_time = waits_for.all(goes) || mutant!(self.config, TwoConfigurationsAtOnce);
-        is_time.then_some(change)
+        self.change_of_voters(ctx, now, &silent, are_tried)
     }
 
     /// The change that would be for the best, whether or not it is time for it.
@@ -464,15 +396,6 @@ impl Raft {
         self.most_keep_up(now, others.filter(|voter| **voter != self.me).copied())
     }
 
-    /// Whether somebody may be made a voter some day.
-    fn has_learners(&self, ctx: &Context) -> bool {
-        let mut members = ctx.members_of(self.generation);
-        members.any(|(member, peer)| {
-            !self.configuration().is_voter(&member)
-                && peer.preference != LeadershipPreference::Observer
-        })
-    }
-
     /// Learners that keep up, those that have for longest first; only those that have for long enough where they are `tried`.
     fn ready_learners(&self, ctx: &Context, now: Instant, are_tried: bool) -> Vec<Member> {
         let State::Leader(leading) = &self.state else {
@@ -513,6 +436,9 @@ impl Raft {
             return Duration::ZERO;
         }
         let demotions = configuration.demotions.get(&member.peer).copied();
+        if demotions.is_none() {
+            return Duration::ZERO;
+        }
         let counts = !configuration.voters.len().is_multiple_of(2);
         let doublings = 1u32 << demotions.filter(|_| counts).unwrap_or(0).min(16);
         let probation = self.config.election_timeout.saturating_mul(2 * doublings);
@@ -524,7 +450,6 @@ impl Raft {
         let was_alone = configuration.voters.len() == 1;
         let adds = matches!(change, Change::Add(_) | Change::Replace { .. });
         match change {
-            Change::Confirm => {}
             Change::Add(members) => configuration.voters.extend(members),
             Change::Replace { gone, by } => {
                 configuration.voters.insert(by);

@@ -54,7 +54,7 @@ mod transfer;
 pub(crate) use self::catch_up::{CatchUp, Gained, Gap, SnapshotShelf, fetch};
 pub(crate) use self::context::{Context, Peer, Pulse, Way};
 pub(crate) use self::disk::Disk;
-pub(crate) use self::leading::{Leading, Reader};
+pub(crate) use self::leading::Reader;
 pub use self::memory::{InMemoryStorage, StoreImage};
 pub use self::outline::Outline;
 pub(crate) use self::saving::Saving;

@@ -17,7 +17,7 @@ use super::leading::Leading;
 use super::log::Log;
 use crate::common::access;
 use crate::{
-    Charter, Config, Configuration, Entry, Envelope, Event, Generation, HardState, Index,
+    Config, Configuration, Entry, Envelope, Event, Generation, Genesis, HardState, Index,
     LeadershipPreference, Manifest, Member, Message, Output, Payload, Position, Recovered, Run,
     Runs, Seal, Seals, Term, WriteId,
 };
@@ -353,6 +353,11 @@ impl Raft {
         all.find(|seal| seal.generation() == *generation).copied()
     }
 
+    /// Returns the generations that this node has most recently left because they were sealed.
+    pub(crate) fn left(&self) -> impl Iterator<Item = Generation> {
+        self.seals.iter().flatten().map(Seal::generation)
+    }
+
     /// Becomes a learner of a generation.
     pub(crate) fn join(&mut self, ctx: &mut Context, now: Instant, generation: Generation) {
         self.generation = Some(generation);
@@ -360,19 +365,16 @@ impl Raft {
         self.await_leader(ctx, now);
     }
 
-    /// Takes part in forming a generation: its first entry, and a vote for the creator, so that no election follows.
-    /// For good: an incarnation does so once.
-    pub(crate) fn accept(&mut self, ctx: &mut Context, now: Instant, charter: Charter) {
-        self.generation = Some(charter.generation());
-        if self.term == Term::ZERO {
-            self.term = Term(1);
-            self.vote = Some(charter.creator);
-        }
+    /// Writes the genesis entry and this member's vote for term 1.
+    pub(crate) fn create(&mut self, ctx: &mut Context, now: Instant, genesis: Genesis) {
+        self.generation = Some(genesis.generation());
+        self.term = Term(1);
+        self.vote = Some(self.me);
         self.persist_hard_state(ctx);
         let entry = Entry {
             term: Term(1),
             index: Index(1),
-            payload: Payload::Creation(Box::new(charter)),
+            payload: Payload::Genesis(Box::new(genesis)),
         };
         ctx.disk.append(&entry);
         self.log.append(entry);

@@ -13,7 +13,7 @@ use super::context::Context;
 use super::disk::Disk;
 use super::state::Raft;
 use crate::{
-    Charter, Config, Configuration, Entry, Generation, HardState, Index, LeadershipPreference,
+    Config, Configuration, Entry, Generation, Genesis, HardState, Index, LeadershipPreference,
     Manifest, Member, Payload, Position, Rules, Runs, SEALS, StagedChunk, Term,
 };
 
@@ -69,7 +69,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         peer: PeerId::from_bytes([1; 32]),
         incarnation: Incarnation::from_bytes([1; 16]),
     };
-    let charter = Charter {
+    let genesis = Genesis {
         rules: Rules::default(),
         group: GroupId::from("test"),
         nonce: [0; 32],
@@ -88,7 +88,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
     };
     let who = (me.peer, LeadershipPreference::Normal);
     let mut raft = Raft::start(&mut ctx, Instant::ZERO, Config::default(), who, None);
-    raft.accept(&mut ctx, Instant::ZERO, charter);
+    raft.accept(&mut ctx, Instant::ZERO, genesis);
     assert!(raft.put(&mut ctx, entries.to_vec()), "they follow");
     (ctx, raft)
 }

@@ -152,10 +152,17 @@ impl<S: StateMachine> Replica<S> {
         self
     }
 
-    /// The node has left its creation, in which no command was applied; it goes on as `owner`.
+    /// Continues as `owner` in no generation. No command may have been applied.
     pub(crate) fn leave_generation(&mut self, owner: Owner) {
-        debug_assert_eq!(self.commands, 0, "a creation with commands is not left");
+        debug_assert_eq!(self.commands, 0, "applied commands are never dropped");
         self.begin_anew(owner);
+    }
+
+    /// Undoes all commands of a deleted generation by restoring the `initial` state.
+    pub(crate) fn reset(&mut self, initial: &[Bytes]) -> Result<(), RestoreError> {
+        self.state.restore(initial)?;
+        self.begin_anew(self.owner);
+        Ok(())
     }
 
     /// Goes on as `owner`, who leads alone the generation that goes on from this one after all that is applied. Gives
@@ -288,13 +295,14 @@ impl<S: StateMachine> Replica<S> {
             "entries are applied in order, none twice"
         );
         match &entry.payload {
-            Payload::Creation(charter) => {
-                self.generation = Some(charter.generation());
-                self.rules = charter.rules;
+            Payload::Genesis(genesis) => {
+                self.generation = Some(genesis.generation());
+                self.rules = genesis.rules;
+                self.standing = Standing::new(genesis);
                 self.configure(
                     entry.index,
                     Configuration {
-                        voters: charter.voters.iter().copied().collect(),
+                        voters: [genesis.creator].into(),
                         ..Configuration::default()
                     },
                 );
@@ -316,6 +324,7 @@ impl<S: StateMachine> Replica<S> {
                 self.apply_batch(context, batch, report);
             }
             Payload::Sealed { .. } | Payload::Reopened { .. } => self.judge(entry),
+            Payload::Confirmed => self.standing.confirm(),
             Payload::Rules(rules) => self.rules = *rules,
             Payload::Blank | Payload::SnapshotPoint => {}
         }
@@ -727,7 +736,7 @@ pub(crate) mod testing {
     use smalti_base::id::{GroupId, Incarnation, PeerId};
 
     use super::*;
-    use crate::{Charter, CommandsBuilder, Member, Run, Term};
+    use crate::{CommandsBuilder, Genesis, Member, Run, Term};
 
     /// The commands it was given, in order. The output is the place that a command got.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -788,7 +797,7 @@ pub(crate) mod testing {
     /// The creation by a member with this configuration.
     pub(crate) fn creation_by(config: &Config) -> Entry {
         let machine = Rules::default().machine;
-        let charter = Charter {
+        let genesis = Genesis {
             rules: Rules::new(1, machine, config),
             group: GroupId::from("group"),
             nonce: [7; 32],
@@ -797,7 +806,7 @@ pub(crate) mod testing {
             expected: 0,
             parent: None,
         };
-        entry(1, Payload::Creation(Box::new(charter)))
+        entry(1, Payload::Genesis(Box::new(genesis)))
     }
 
     pub(crate) fn batch(session: u64, first: u64, commands: &[Option<&[u8]>]) -> Batch {

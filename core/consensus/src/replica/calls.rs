@@ -705,10 +705,10 @@ mod tests {
 
     fn generation() -> Generation {
         let creation = creation();
-        let Payload::Creation(charter) = &creation.payload else {
+        let Payload::Genesis(genesis) = &creation.payload else {
             unreachable!("it is a creation")
         };
-        charter.generation()
+        genesis.generation()
     }
 
     fn client() -> Client {

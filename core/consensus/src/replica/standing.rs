@@ -7,8 +7,9 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
+use smalti_base::time::WallTime;
 
-use crate::{Ancestor, Config, Entry, Generation, Payload, Phase, Seal, Weight};
+use crate::{Ancestor, Config, Entry, Generation, Genesis, Payload, Phase, Seal, Weight};
 
 /// The most generations that one remembers to continue; the oldest are forgotten first.
 const ANCESTORS_MAX: usize = 16;
@@ -17,6 +18,9 @@ const ANCESTORS_MAX: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Standing {
     phase: Phase,
+    epoch: u32,
+    created_at: WallTime,
+    is_confirmed: bool,
     is_established: bool,
     voters: u32,
     /// The generations that it continues, the latest one last.
@@ -24,6 +28,28 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
+    /// Returns the standing after the genesis entry.
+    pub(crate) fn new(genesis: &Genesis) -> Self {
+        Self {
+            epoch: genesis.epoch,
+            created_at: genesis.created_at,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) const fn epoch(&self) -> u32 {
+        self.epoch
+    }
+
+    /// Returns whether [`Payload::Confirmed`] was applied in this generation or in an ancestor.
+    pub(crate) const fn is_confirmed(&self) -> bool {
+        self.is_confirmed
+    }
+
+    pub(crate) const fn confirm(&mut self) {
+        self.is_confirmed = true;
+    }
+
     pub(crate) const fn phase(&self) -> &Phase {
         &self.phase
     }

@@ -232,14 +232,14 @@ impl Agreed {
         });
         self.shows_created |= !matches!(
             entry.payload,
-            Payload::Creation(_) | Payload::Blank | Payload::Open(_)
+            Payload::Genesis(_) | Payload::Blank | Payload::Open(_)
         );
         match &entry.payload {
-            Payload::Creation(charter) => {
+            Payload::Genesis(genesis) => {
                 assert_eq!(entry.index, Index(1), "a creation is entry 1");
-                assert_eq!(charter.generation(), self.generation);
+                assert_eq!(genesis.generation(), self.generation);
                 let configuration = Configuration {
-                    voters: charter.voters.iter().copied().collect(),
+                    voters: genesis.voters.iter().copied().collect(),
                     demotions: BTreeMap::new(),
                 };
                 self.configured(entry.index, &configuration, gone);

@@ -152,7 +152,7 @@ impl Image {
         let mut voters = self.configuration.as_ref().map_or(0, |it| it.voters.len());
         for entry in self.entries() {
             match &entry.payload {
-                Payload::Creation(charter) => voters = charter.voters.len(),
+                Payload::Genesis(genesis) => voters = genesis.voters.len(),
                 Payload::Configuration(configuration) => voters = configuration.voters.len(),
                 _ => {}
             }

@@ -228,7 +228,7 @@ impl Ledger {
         if let Some(generation) = status.generation {
             if seen.is_new
                 && let Some(entry) = machine.entry(Index(1))
-                && let Payload::Creation(genesis) = &entry.payload
+                && let Payload::Genesis(genesis) = &entry.payload
             {
                 self.created(generation, &genesis.voters);
             }

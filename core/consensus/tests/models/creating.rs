@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_consensus::creation::Record;
-use smalti_consensus::{Charter, Member, Report, Rules, Standing, Statement, StorageClass, Term};
+use smalti_consensus::{Genesis, Member, Report, Rules, Standing, Statement, StorageClass, Term};
 
 use crate::search::{Model, Step, search};
 
@@ -178,7 +178,7 @@ impl State {
     }
 
     /// What a creation's log begins with. The first byte of the nonce tells which it is.
-    fn charter(&self, creation: u8, lacks: Option<Rule>) -> Box<Charter> {
+    fn genesis(&self, creation: u8, lacks: Option<Rule>) -> Box<Genesis> {
         let it = self.creations[usize::from(creation)];
         let creator = usize::from(it.creator);
         let listed = if lacks == Some(Rule::AllVoters) {
@@ -187,7 +187,7 @@ impl State {
             it.first
         };
         let first = named(it.first & all_of(creator)).next();
-        Box::new(Charter {
+        Box::new(Genesis {
             rules: Rules::default(),
             group: GroupId::from_bytes([0; 32]),
             nonce: [creation; 32],
@@ -217,7 +217,7 @@ impl State {
         if proposal.incarnation != self.nodes[node].incarnation {
             self.nodes[node].proposal = None;
         }
-        let standing = Standing::Candidate(Some(self.charter(proposal.creation, lacks)));
+        let standing = Standing::Candidate(Some(self.genesis(proposal.creation, lacks)));
         self.hear(node, proposal.incarnation, 0, standing);
     }
 
@@ -230,10 +230,10 @@ impl State {
         leads: bool,
         lacks: Option<Rule>,
     ) {
-        let charter = self.charter(creation as u8, lacks);
+        let genesis = self.genesis(creation as u8, lacks);
         let report = Report {
-            generation: charter.generation(),
-            charter: Some(charter),
+            generation: genesis.generation(),
+            genesis: Some(genesis),
             continues: BTreeSet::new(),
             term: Term(1),
             is_leader: leads,
@@ -247,9 +247,9 @@ impl State {
     fn verdict(&self, node: usize) -> Answer {
         match self.record.first() {
             Some(created) => {
-                let charter = created.charter.as_ref().expect("all reports have one");
+                let genesis = created.genesis.as_ref().expect("all reports have one");
                 let former = all_of(node) & !self.me(node);
-                Answer::Created(charter.nonce[0], bits(&created.voters) & former)
+                Answer::Created(genesis.nonce[0], bits(&created.voters) & former)
             }
             None if self.is_listening => Answer::Nothing,
             None => Answer::Welcome,
@@ -301,7 +301,7 @@ impl State {
                 && !self.nodes.iter().any(is_known)
                 && self
                     .record
-                    .get(&self.charter(number, lacks).generation())
+                    .get(&self.genesis(number, lacks).generation())
                     .is_none()
             {
                 self.creations[usize::from(number)] = Creation::default();
@@ -502,7 +502,7 @@ impl Creating {
         let leader = (0..NODES).find(|node| living & state.me(*node) != 0);
         let leader = leader.expect("a majority is there");
         let voters = it.voters | learners;
-        let generation = state.charter(number, self.lacks).generation();
+        let generation = state.genesis(number, self.lacks).generation();
         let known = state.record.get(&generation);
         let is_known = known.is_some_and(|known| bits(&known.voters) & voters == voters);
         if self.keeps(Rule::NewVoters) && !is_known {
@@ -546,7 +546,7 @@ impl Creating {
         }
         // In the time that it listens, one voter at least of each living group reaches it.
         let is_known = |creation: &usize| {
-            let generation = || state.charter(*creation as u8, self.lacks).generation();
+            let generation = || state.genesis(*creation as u8, self.lacks).generation();
             state.living(*creation) == 0 || state.record.get(&generation()).is_some()
         };
         if !self.keeps(Rule::Listening) || (0..state.creations.len()).all(|it| is_known(&it)) {

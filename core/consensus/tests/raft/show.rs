@@ -190,11 +190,11 @@ impl Names {
                 format!("{kind} {number} of {}{none}", position(*at))
             }
             Message::Invite { voters, .. } => format!("{kind} {}", self.members(voters)),
-            Message::Creation(charter) => format!(
+            Message::Creation(genesis) => format!(
                 "{kind} {} by {}: {}",
-                self.generation(Some(&charter.generation())),
-                self.member(&charter.creator),
-                self.members(&charter.voters)
+                self.generation(Some(&genesis.generation())),
+                self.member(&genesis.creator),
+                self.members(&genesis.voters)
             ),
             Message::FetchState { above } => {
                 let above = above.map(|above| format!(" above {}", self.weight(&above)));
@@ -332,8 +332,8 @@ impl Names {
     /// An entry.
     pub(crate) fn entry(&mut self, entry: &Entry) -> String {
         let payload = match &entry.payload {
-            Payload::Creation(charter) => {
-                let generation = self.generation(Some(&charter.generation()));
+            Payload::Genesis(genesis) => {
+                let generation = self.generation(Some(&genesis.generation()));
                 format!("creation {generation}")
             }
             Payload::Blank => "blank".to_owned(),

@@ -10,6 +10,7 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMachine;
+use crate::group::creating::Creating;
 use crate::group::merging::{Destination, Why};
 use crate::raft::{CatchUp, Gained, Gap};
 use crate::replica::Origin;
@@ -254,6 +255,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.saving.installed(snapshot, true, &mut self.group.ctx);
         // In the write that drops the log.
         self.group.raft.persist_hard_state(&mut self.group.ctx);
+        self.group.creating = Creating::new(self.group.ctx.disk.latest());
     }
 
     /// Tells that the group goes on in a generation that continues `parent`.

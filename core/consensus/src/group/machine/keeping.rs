@@ -9,7 +9,7 @@ use super::GroupMachine;
 use crate::group::regaining::Regained;
 use crate::raft::fetch;
 use crate::{
-    Ancestor, Certificate, Charter, Index, Kept, Member, Message, Offer, Position, StateMachine,
+    Ancestor, Certificate, Genesis, Index, Kept, Member, Message, Offer, Position, StateMachine,
     StopReason,
 };
 
@@ -121,7 +121,7 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Creates the group with what was regained.
-    pub(crate) fn begin_with(&mut self, now: Instant, charter: &Charter, regained: Regained) {
+    pub(crate) fn begin_with(&mut self, now: Instant, genesis: &Genesis, regained: Regained) {
         if let Some(snapshot) = regained.snapshot
             && let Err(error) = self.replica.install(&Arc::new(snapshot))
         {
@@ -143,7 +143,8 @@ impl<S: StateMachine> GroupMachine<S> {
             // No voter has promised anything: one that lives unseen may go on with the generation before.
             word: None,
         };
-        self.continue_alone(now, charter, &ancestor, regained.at.term, Index::ZERO);
+        self.continue_alone(now, genesis, &ancestor, regained.at.term, Index::ZERO);
+        self.group.await_confirmation();
     }
 }
 

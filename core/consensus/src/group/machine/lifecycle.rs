@@ -7,7 +7,9 @@ use super::GroupMachine;
 use crate::group::held_events::HeldEvents;
 use crate::group::readiness::{Leadership, Readiness};
 use crate::group::shutdown::{Cause, End, Shutdown};
-use crate::{Event, Index, Output, Role, StateMachine, StopReason, StorageClass, WriteId};
+use crate::{
+    Event, Generation, Index, Output, Role, StateMachine, StopReason, StorageClass, WriteId,
+};
 
 impl<S: StateMachine> GroupMachine<S> {
     // ---- Readiness ----
@@ -27,7 +29,7 @@ impl<S: StateMachine> GroupMachine<S> {
         // A new leader may not know yet which writes its predecessors have acknowledged.
         let is_confirmed =
             readiness.is_confirmed(leadership) || mutant!(self.group.config, OnlineBeforeLevel);
-        is_confirmed && self.replica.applied().index > Index::ZERO
+        is_confirmed && self.replica.standing().is_confirmed()
     }
 
     /// Starts the strong read of the readiness check if one is due, and returns whether it did.
@@ -96,6 +98,30 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
+    // ---- Deletion ----
+
+    /// Discards this member's generation if it is one of the deleted `generations`.
+    pub(super) fn deleted(&mut self, now: Instant, generations: Vec<Generation>) {
+        let ours = self.group.raft.generation();
+        self.group.deleted = generations;
+        if !ours.is_some_and(|ours| self.group.deleted.contains(&ours)) {
+            return;
+        }
+        // A member that missed the deletion and has not served the old state since its restart
+        // continues as if it had started without stored state.
+        let is_reset = match self.initial_state.take() {
+            _ if self.replica.applied().index == Index::ZERO => true,
+            Some(initial) => self.replica.reset(&initial).is_ok(),
+            None => false,
+        };
+        if is_reset {
+            self.group.leave_generation(now);
+        } else {
+            self.is_deleted = true;
+            self.group.stop(StopReason::Deleted);
+        }
+    }
+
     // ---- Shutdown ----
 
     /// Returns whether this member can never return once it has ended.
@@ -108,7 +134,8 @@ impl<S: StateMachine> GroupMachine<S> {
     #[must_use]
     pub fn must_delete_store(&self) -> bool {
         // The other members may treat the departure as proof that this member never votes again.
-        self.group.leaving.is_some() && !mutant!(self.group.config, StoreKeptByWhoLeft)
+        let has_left = self.group.leaving.is_some();
+        self.is_deleted || (has_left && !mutant!(self.group.config, StoreKeptByWhoLeft))
     }
 
     pub(super) fn begin_shutdown(&mut self, now: Instant, cause: Cause, deadline: Instant) {

@@ -61,7 +61,7 @@ impl<S: StateMachine> GroupMachine<S> {
                 if let Some(seal) = hello.sealed {
                     group.on_seal_told(id, seal);
                 }
-                group.on_acquaintance(now, id);
+                group.join_generation_of(now, id, hello);
                 group.hear_whether_led(now, from, envelope.generation, hello);
                 self.sources_changed(now);
             }
@@ -98,9 +98,6 @@ impl<S: StateMachine> GroupMachine<S> {
     ) -> Option<Envelope> {
         let group = &mut self.group;
         match envelope.message {
-            Message::Invite { round, voters } => group.on_invite(now, from, round, &voters),
-            Message::Promise { round } => group.on_promise(now, from, round),
-            Message::Creation(charter) => group.on_charter(now, &charter),
             Message::Merge(merge) => self.on_merge(now, from, merge),
             Message::FetchState { above } => self.give_state(now, from, above),
             Message::Recovery(inquiry) => {
@@ -232,9 +229,6 @@ impl<S: StateMachine> GroupMachine<S> {
             Message::Hello(_)
             | Message::Schema(_)
             | Message::Holds { .. }
-            | Message::Invite { .. }
-            | Message::Promise { .. }
-            | Message::Creation(_)
             | Message::Merge(_)
             | Message::FetchState { .. }
             | Message::Recovery(_)

@@ -4,7 +4,7 @@ use smalti_base::time::Instant;
 
 use super::GroupMachine;
 use crate::group::state::Decision;
-use crate::{Ancestor, Charter, Index, Owner, Position, StateMachine, StopReason, Term};
+use crate::{Ancestor, Genesis, Index, Owner, Position, StateMachine, StopReason, Term};
 
 impl<S: StateMachine> GroupMachine<S> {
     /// Does what is due of recovering, at the end of what was handled in this turn.
@@ -12,8 +12,8 @@ impl<S: StateMachine> GroupMachine<S> {
         if let Some(decision) = self.group.recovering.take_decision() {
             self.recover(now, decision);
         }
-        if let Some((charter, regained)) = self.group.regaining.take_begun() {
-            self.begin_with(now, &charter, regained);
+        if let Some((genesis, regained)) = self.group.regaining.take_begun() {
+            self.begin_with(now, &genesis, regained);
         }
         if self.group.recovering.has_promised() {
             // What others have is no news any more.
@@ -29,7 +29,7 @@ impl<S: StateMachine> GroupMachine<S> {
             return;
         };
         let (applied, at) = (self.replica.applied().index, self.group.raft.last());
-        let charter = self.group.charter_of_recovery(parent);
+        let genesis = self.group.genesis_of_recovery(parent);
         for index in applied.next().0..=at.index.0 {
             let Some(entry) = self.group.raft.log().entry(Index(index)) else {
                 debug_assert!(false, "entry {index} is not applied and not there");
@@ -48,21 +48,21 @@ impl<S: StateMachine> GroupMachine<S> {
             word: decision.word,
         };
         let term = self.group.raft.term();
-        self.continue_alone(now, &charter, &ancestor, term, applied);
+        self.continue_alone(now, &genesis, &ancestor, term, applied);
     }
 
-    /// Begins the generation of `charter` and leads it, with the state that `ancestor` came to, in which `term` was the last.
+    /// Begins the generation of `genesis` and leads it, with the state that `ancestor` came to, in which `term` was the last.
     /// `known`: how far this member knew the generation before to be committed.
     pub(crate) fn continue_alone(
         &mut self,
         now: Instant,
-        charter: &Charter,
+        genesis: &Genesis,
         ancestor: &Ancestor,
         term: Term,
         known: Index,
     ) {
         let owner = Owner {
-            member: charter.creator,
+            member: genesis.creator,
             run: self.group.raft.run(),
         };
         self.client.begin_anew(owner);
@@ -73,14 +73,14 @@ impl<S: StateMachine> GroupMachine<S> {
             term: term.next(),
             index: ancestor.at.index.next(),
         };
-        let generation = charter.generation();
+        let generation = genesis.generation();
         let snapshot = self.replica.recover(owner, generation, position, *ancestor);
         let Some(snapshot) = snapshot else {
             let why = "the state cannot be read back from a snapshot, with which another generation would begin";
             self.group.stop(StopReason::Snapshot(why.to_owned()));
             return;
         };
-        self.enter(now, &snapshot, charter.creator.incarnation);
+        self.enter(now, &snapshot, genesis.creator.incarnation);
         // It leads in this run alone, and says nothing before all of it is durable: else it could forget it while
         // others have gone over.
         self.group.raft.vote_for_itself(&mut self.group.ctx);
@@ -90,7 +90,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.note_voting();
         // An operator knows that the others are gone.
         if ancestor.word.is_some() {
-            self.group.await_confirmation(now);
+            self.group.await_confirmation();
         }
     }
 }

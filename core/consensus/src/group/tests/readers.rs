@@ -138,7 +138,7 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
             voters: vec![victim.me, member(READER)],
         },
         Message::Promise { round: 1 },
-        Message::Creation(Box::new(Charter {
+        Message::Creation(Box::new(Genesis {
             rules: Rules::default(),
             group: GroupId::from("test"),
             nonce: [1; 32],

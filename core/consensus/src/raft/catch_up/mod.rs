@@ -273,19 +273,20 @@ impl CatchUp {
                 return false;
             }
             let is_sound = match &entry.payload {
-                Payload::Creation(charter) => {
-                    next == Index(1) && charter.generation() == self.generation
+                Payload::Genesis(genesis) => {
+                    next == Index(1) && genesis.generation() == self.generation
                 }
                 Payload::Commands(batch) => batch.is_sound(),
                 Payload::Configuration(configuration) => !configuration.voters.is_empty(),
                 Payload::Blank
+                | Payload::Confirmed
                 | Payload::Open(_)
                 | Payload::SnapshotPoint
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
                 | Payload::Reopened { .. } => true,
             };
-            if !is_sound || (next == Index(1)) != matches!(entry.payload, Payload::Creation(_)) {
+            if !is_sound || (next == Index(1)) != matches!(entry.payload, Payload::Genesis(_)) {
                 return false;
             }
             next = next.next();

@@ -184,8 +184,8 @@ impl Deciding {
 fn shown(names: &mut Names, statement: &Statement) -> String {
     let mut text = match &statement.standing {
         Standing::Candidate(None) => "looks for the group".to_owned(),
-        Standing::Candidate(Some(charter)) => {
-            format!("proposes {}", names.members(&charter.voters))
+        Standing::Candidate(Some(genesis)) => {
+            format!("proposes {}", names.members(&genesis.voters))
         }
         Standing::Voter(report) => {
             let what = if report.is_leader {

@@ -281,9 +281,9 @@ const LIES: [Lie; 11] = [
     }),
     ("no creation, or one of another incarnation", |answer| {
         if let Message::Fetched { entries, .. } = answer
-            && let Payload::Creation(charter) = &mut entries[0].payload
+            && let Payload::Genesis(genesis) = &mut entries[0].payload
         {
-            charter.nonce = [8; 32];
+            genesis.nonce = [8; 32];
         }
     }),
     ("commands that are none", |answer| {

@@ -13,7 +13,7 @@ use smalti_base::time::{Duration, Instant};
 use super::super::pieces::PIECES_MAX;
 use super::super::{CatchUp, Gained, Gap, LogView, SnapshotShelf, fetch};
 use crate::{
-    Batch, Charter, CommandsBuilder, Config, Configuration, Entry, Generation, Index, Manifest,
+    Batch, CommandsBuilder, Config, Configuration, Entry, Generation, Genesis, Index, Manifest,
     Member, Message, Payload, Rules, Sequence, SessionId, Snapshot, Term, chunk_digest,
 };
 
@@ -52,8 +52,8 @@ pub(crate) const fn member(number: u8) -> Member {
     }
 }
 
-fn charter() -> Charter {
-    Charter {
+fn genesis() -> Genesis {
+    Genesis {
         rules: Rules::default(),
         group: GroupId::named("catch-up"),
         nonce: [7; 32],
@@ -65,13 +65,13 @@ fn charter() -> Charter {
 }
 
 pub(crate) fn generation() -> Generation {
-    charter().generation()
+    genesis().generation()
 }
 
 /// The committed entry at `index`: of growing terms, now and then with commands of up to 4 KiB.
 pub(crate) fn entry(index: u64) -> Entry {
     let payload = match index {
-        1 => Payload::Creation(Box::new(charter())),
+        1 => Payload::Genesis(Box::new(genesis())),
         _ if index.is_multiple_of(3) => {
             let mut commands = CommandsBuilder::default();
             commands.push(&vec![index as u8; (index * 37 % 4_096) as usize]);
@@ -109,7 +109,7 @@ pub(crate) fn snapshot(index: u64, chunks: u32, flavour: Option<u8>) -> Snapshot
             generation: generation(),
             position: entry(index).position(),
             configuration: Configuration {
-                voters: charter().voters.into_iter().collect(),
+                voters: genesis().voters.into_iter().collect(),
                 demotions: BTreeMap::new(),
             },
             configured_at: Index(1),
