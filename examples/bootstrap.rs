@@ -35,6 +35,9 @@ struct Options {
         value_name = "SECRET"
     )]
     secret: Option<String>,
+    /// The node's name in logs and tools [default: HOSTNAME:PORT if --listen sets a port].
+    #[arg(long, env = "SMALTI_BOOTSTRAP_NAME", value_name = "NAME")]
+    name: Option<String>,
     /// Other bootstrap nodes, separated by commas.
     #[arg(
         long,
@@ -99,7 +102,6 @@ async fn main() -> ExitCode {
 }
 
 async fn run(options: Options) -> Result<(), Box<dyn Error>> {
-    let joins = !options.peers.is_empty();
     let discovery = Config::builder()
         .with_bootstrap(options.peers)
         .with_tags(options.tags);
@@ -113,11 +115,14 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
     if let Some(secret) = &options.secret {
         builder = builder.with_secret_key(secret.as_str());
     }
+    if let Some(name) = options.name {
+        builder = builder.with_name(name);
+    }
     if let Some(directory) = options.data_dir {
         builder = builder.with_data_dir(directory);
     }
     let network = builder.build().await?;
-    let running = standalone::run(&network, joins);
+    let running = standalone::run(&network);
     if !options.quiet {
         println!("{}", network.local().addr());
     }

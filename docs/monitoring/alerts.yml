@@ -2,21 +2,32 @@
 groups:
   - name: smalti
     rules:
-      - alert: SmaltiGroupHasNoQuorum
-        expr: max by (job, group) (smalti_group_has_quorum) == 0
-        for: 30s
+      - alert: SmaltiGroupIsUnavailable
+        expr: max by (job, group) (smalti_group_ready) == 0
+        for: 1m
         labels:
           severity: page
         annotations:
-          summary: "Group {{ $labels.group }} has lost its quorum: nothing can be written"
-          description: "Start the missing nodes again. /readyz of the others names them. Where they are gone for good, see `recover` in the book."
-      - alert: SmaltiMemberNotOnline
-        expr: smalti_group_online == 0
+          summary: "Group {{ $labels.group }} cannot serve on any node"
+          description: >-
+            Reason:{{ range printf "count by (reason) (smalti_group_unavailable{job=%q,group=%q})" $labels.job $labels.group | query }}
+            {{ .Labels.reason }}{{ end }}.
+            `smalti inspect` and /readyz report the nodes concerned and the remedy.
+      - alert: SmaltiMemberNeedsOperator
+        expr: smalti_group_unavailable{reason=~"stopped|disk_stalled|conflict"}
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "Group {{ $labels.group }} cannot serve on {{ $labels.instance }}: {{ $labels.reason }}"
+          description: "`smalti inspect` and /readyz of that node report the remedy."
+      - alert: SmaltiMemberIsNotReady
+        expr: smalti_group_ready == 0
         for: 2m
         labels:
           severity: warn
         annotations:
-          summary: "{{ $labels.instance }} has not caught up with group {{ $labels.group }} for 2 minutes"
+          summary: "Group {{ $labels.group }} has not been ready on {{ $labels.instance }} for 2 minutes"
       - alert: SmaltiMemberFallsBehind
         expr: max by (job, group) (smalti_group_committed_index offset 1m) - on (job, group) group_right () smalti_group_applied_index > 0
         for: 1m

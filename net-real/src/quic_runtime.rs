@@ -15,7 +15,7 @@ use ring::rand::SecureRandom;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self as cryptography, cipher_suite, kx_group};
 use rustls::time_provider::DefaultTimeProvider;
-use smalti_base::id::{NetworkId, SecretKey};
+use smalti_base::id::{NetworkId, SecretKey, record_node_name};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Instant, WallTime};
 use smalti_consensus::StorageError;
@@ -26,6 +26,7 @@ use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Disk, Endpoint, EndpointConfig,
     Entropy, Nearby, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
 };
+use smalti_discovery::PeerEntry;
 use tokio::runtime::Handle;
 
 #[cfg(feature = "dht")]
@@ -180,6 +181,12 @@ impl Transport for QuicRuntime {
             .or_else(|_| std::env::var("COMPUTERNAME"))
             .or_else(|_| std::env::var("HOSTNAME"));
         Some(name.ok()?.trim().to_owned())
+    }
+
+    fn record_name(&self, entry: &PeerEntry) {
+        if let Some(name) = entry.name() {
+            record_node_name(*entry.id(), name, entry.started_at());
+        }
     }
 
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {

@@ -1,18 +1,14 @@
 //! A node without an application, for other nodes to join through: what `smalti node` runs.
 
 use std::io;
-use std::time::Duration;
 
 use smalti_core::discovery::Event;
 use smalti_core::network::Network;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// How long the node is alone before that is worth a warning.
-const ALONE_MAX: Duration = Duration::from_secs(10);
-
 /// Runs a node until Ctrl-C or SIGTERM, and then has it leave the network; a second signal ends it at once.
 ///
-/// Logs by `tracing` which nodes come and go; where it `joins` others, also that none is found after 10 s.
+/// Logs by `tracing` which nodes come and go.
 ///
 /// It catches the signals from this call on, before the future is polled. Call it before you tell others that the node runs: an earlier signal ends the
 /// process, and other nodes then count it for as long as a silent peer.
@@ -22,7 +18,7 @@ const ALONE_MAX: Duration = Duration::from_secs(10);
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let network = Network::new("my-app").await?;
-/// let running = standalone::run(&network, false);
+/// let running = standalone::run(&network);
 /// // What other nodes take for their bootstrap peer.
 /// println!("{}", network.local().addr());
 /// running.await?;
@@ -34,13 +30,13 @@ const ALONE_MAX: Duration = Duration::from_secs(10);
 ///
 /// # Panics
 /// Outside of a tokio runtime.
-pub fn run(network: &Network, joins: bool) -> impl Future<Output = io::Result<()>> {
+pub fn run(network: &Network) -> impl Future<Output = io::Result<()>> {
     let signals = Signals::new();
     async move {
         let mut signals = signals?;
         smalti_core::select! {
             () = signals.next() => (),
-            () = follow(network, joins) => (),
+            () = follow(network) => (),
         }
         tracing::info!("leaving the network");
         smalti_core::select! {
@@ -52,25 +48,17 @@ pub fn run(network: &Network, joins: bool) -> impl Future<Output = io::Result<()
 }
 
 /// Logs who comes and goes, as long as the node runs.
-async fn follow(network: &Network, joins: bool) {
-    let mut catalog = network.discovery().catalog_watch();
+async fn follow(network: &Network) {
     let mut events = network.discovery().events();
-    if joins {
-        let met = catalog.wait_for(|catalog| catalog.peers_count() > 0);
-        smalti_core::select! {
-            _ = met => (),
-            () = tokio::time::sleep(ALONE_MAX) => tracing::warn!(
-                "no peer found yet: does a node of this network listen at the bootstrap addresses? \
-                 The node goes on trying"
-            ),
-        }
-    }
     loop {
         match events.recv().await {
             Ok(Some(Event::PeerDiscovered(entry))) => {
-                tracing::info!(peer = %entry.id(), addresses = ?entry.addresses(), "peer joined");
+                let (id, addresses) = (entry.id(), entry.addresses());
+                tracing::info!(peer = %id.short(), %id, ?addresses, "peer joined");
             }
-            Ok(Some(Event::PeerDeparted(peer))) => tracing::info!(%peer, "peer left"),
+            Ok(Some(Event::PeerDeparted(peer))) => {
+                tracing::info!(peer = %peer.short(), "peer left")
+            }
             Ok(Some(Event::DuplicateIdentity { addresses, .. })) => tracing::error!(
                 ?addresses,
                 "another running node has the same secret key: stop one of the two"

@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use smalti_base::id::{
     Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey, Signature, StreamId, Tag,
+    is_valid_node_name,
 };
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
@@ -123,8 +124,7 @@ pub(super) struct Content {
     pub(super) tags: BTreeSet<Tag>,
     pub(super) streams: BTreeMap<StreamId, StreamInfo>,
     pub(super) groups: BTreeMap<GroupId, GroupInfo>,
-    /// Always zero. Former versions read it as the length of a list.
-    pub(super) reserved: u8,
+    pub(super) name: Option<Arc<str>>,
     pub(super) extensions: BTreeMap<u16, Bytes>,
 }
 
@@ -185,6 +185,13 @@ impl PeerEntry {
     #[must_use]
     pub const fn id(&self) -> &PeerId {
         &self.id
+    }
+
+    /// Returns the peer's name, if it has one. A peer chooses its own name, so names may collide
+    /// and must not be used for authorization.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        self.content.name.as_deref()
     }
 
     /// Which run of the peer speaks.
@@ -298,6 +305,9 @@ impl PeerEntry {
     pub(super) fn check(&self) -> Result<(), EntryError> {
         if self.protocol != PROTOCOL_VERSION {
             return Err(EntryError::Protocol(self.protocol));
+        }
+        if self.name().is_some_and(|name| !is_valid_node_name(name)) {
+            return Err(EntryError::InvalidName);
         }
         let content = &self.content;
         for (what, count, max) in [
@@ -511,6 +521,9 @@ pub enum EntryError {
         /// How many there may be.
         max: usize,
     },
+    /// The node name is empty or too long, or contains a character that is not allowed.
+    #[error("the peer entry has an invalid node name")]
+    InvalidName,
     /// The entry is not signed by the peer that it speaks of.
     #[error("the peer entry is not signed by its peer {0}")]
     Signature(PeerId),
@@ -663,5 +676,21 @@ mod tests {
                 .with_tags([Tag::from("c")])
                 .says_the_same_as(&entry(&key))
         );
+    }
+
+    #[test]
+    fn a_signed_entry_with_an_invalid_name_is_rejected() {
+        let key = SecretKey::from("a");
+        let verify = |name: &str| {
+            let mut entry = entry(&key);
+            entry.content.name = Some(name.into());
+            let bytes = Bytes::from(postcard::to_stdvec(&entry).unwrap());
+            let signature = key.sign(Digest::of("peer entry", &[&bytes]).as_bytes());
+            SignedPeerEntry { bytes, signature }.verify()
+        };
+        assert_eq!(verify("shop-0").unwrap().name(), Some("shop-0"));
+        for name in ["", "a\nb", "\u{202e}", &"a".repeat(129)] {
+            assert_eq!(verify(name).err(), Some(EntryError::InvalidName));
+        }
     }
 }

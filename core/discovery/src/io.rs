@@ -18,6 +18,8 @@ pub struct Identity {
     pub network: NetworkId,
     /// The key that it signs with.
     pub secret_key: SecretKey,
+    /// Its name, if it has one. An invalid name is omitted.
+    pub name: Option<Arc<str>>,
     /// This run of it.
     pub incarnation: Incarnation,
     /// Where it may be reached; what exceeds [`ADDRESSES_MAX`](smalti_base::wire::ADDRESSES_MAX) is left out.

@@ -8,7 +8,7 @@ use smalti_base::Machine;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
 
-use self::leaving::Leaving;
+use self::leaving::{FirstContacts, Leaving};
 use super::catalog::Catalog;
 use super::clock::ClockWatch;
 use super::config::Config;
@@ -85,6 +85,7 @@ pub struct Discovery {
     changed: Changed,
     /// Whether others have heard of this node.
     is_known: bool,
+    first_contacts: FirstContacts,
     leaving: Option<Leaving>,
     has_left: bool,
     checks: Cell<u32>,
@@ -131,6 +132,7 @@ impl Discovery {
             outputs: VecDeque::new(),
             changed: Changed::Content,
             is_known: false,
+            first_contacts: FirstContacts::default(),
             leaving: None,
             has_left: false,
             checks: Cell::new(0),
@@ -437,6 +439,9 @@ impl Discovery {
         let Some(peer) = self.sessions.peer(session) else {
             return;
         };
+        if self.catalog().record(&peer).is_none() {
+            self.first_contacts.insert(now, peer);
+        }
         for record in &message.records {
             let _refused = self.receive(now, record, Via::Session(session, peer));
         }
@@ -451,6 +456,9 @@ impl Discovery {
     }
 
     fn sync_ended(&mut self, now: Instant, ended: Ended) {
+        if self.end_notification(&ended) {
+            return;
+        }
         let peer = ended.peer.id;
         if let Some(request) = ended.request {
             let result = match ended.failure.clone() {
@@ -594,6 +602,7 @@ impl Discovery {
                 Change::Up(peer) => {
                     self.broadcast.neighbour_up(peer);
                     self.is_known = true;
+                    self.first_contacts.remove(&peer);
                     // The first neighbour is most likely the first to hear of this node, and any may be the last.
                     if (self.views.active().len() == 1 || self.leaving.is_some())
                         && let Some(own) = self.records.aged_of(now, &self.own.id())

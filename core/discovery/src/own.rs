@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use smalti_base::backoff::Backoff;
-use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey, is_valid_node_name};
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::{ADDRESSES_MAX, PeerAddr};
 
@@ -55,6 +55,7 @@ impl Own {
         let Identity {
             network,
             secret_key: key,
+            name,
             incarnation,
             mut addresses,
             wall,
@@ -65,6 +66,7 @@ impl Own {
         let content = Content {
             addresses,
             tags,
+            name: name.filter(|name| is_valid_node_name(name)),
             ..Content::default()
         };
         let version = EntryVersion {

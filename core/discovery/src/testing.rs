@@ -26,6 +26,7 @@ pub fn identity(network: &str, name: &str, incarnation: Incarnation) -> Identity
     Identity {
         network: NetworkId::from(network),
         secret_key: SecretKey::from(name),
+        name: None,
         incarnation,
         addresses: vec![([10, 0, 0, 1], 4433).into()],
         wall: WallTime::from_micros(EPOCH),

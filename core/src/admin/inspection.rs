@@ -15,7 +15,7 @@ use crate::connections::{Connections, LinkError, Listener};
 use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::metrics::GroupMetrics;
-use crate::groups::{Groups, Waiting};
+use crate::groups::{Groups, Unavailable};
 use crate::meters::{Direction, FunctionMetrics, Served, StreamMetrics};
 use crate::streams::Streams;
 use crate::task::Tasks;
@@ -25,6 +25,9 @@ const REPORTS_MAX: usize = 10_000;
 
 /// The longest name that is told, in bytes. The rest is cut off.
 const NAME_LEN_MAX: usize = 100;
+
+/// The maximum length of the reported cause of a stop, in characters.
+const CAUSE_CHARS_MAX: usize = 1_000;
 
 /// The questions that peers ask about a node.
 pub(crate) struct Inspections;
@@ -155,8 +158,8 @@ pub struct GroupReport {
     pub is_online: bool,
     /// The voters that are silent, where too many are and the group has lost its quorum.
     pub missing: Option<Arc<[PeerId]>>,
-    /// Why the node belongs to no generation of the group yet, and for whom it waits.
-    pub waiting: Option<Waiting>,
+    /// Why the group cannot serve on that node, or `None` if it can.
+    pub unavailable: Option<Unavailable>,
 }
 
 impl From<GroupMetrics> for GroupReport {
@@ -173,7 +176,13 @@ impl From<GroupMetrics> for GroupReport {
             applied: status.applied,
             is_online: status.is_online,
             missing: status.stalled,
-            waiting: status.waiting,
+            // The cause can contain a panic message, which could exceed the message size.
+            unavailable: metrics.unavailable.map(|reason| match reason {
+                Unavailable::Stopped(cause) => {
+                    Unavailable::Stopped(cause.chars().take(CAUSE_CHARS_MAX).collect())
+                }
+                other => other,
+            }),
         }
     }
 }

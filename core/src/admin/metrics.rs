@@ -40,6 +40,8 @@ pub struct Reading {
     pub network: NetworkId,
     /// The node.
     pub peer: PeerId,
+    /// The node's [name](crate::NetworkBuilder::with_name), if it has one.
+    pub name: Option<Arc<str>>,
     /// The other nodes of the network, as far as this one knows.
     pub peers: usize,
     /// By how much this node's clock is behind those of most others, at least. Zero where it is less than [`max_time_drift`](crate::discovery::Config::max_time_drift).
@@ -79,6 +81,7 @@ impl Metrics {
         Reading {
             network: self.network,
             peer: self.discovery.local_id(),
+            name: self.discovery.me().name().map(Arc::from),
             peers: self.discovery.catalog().peers().count(),
             clock_behind: self.discovery.clock_behind(),
             violations: self.violations(),
@@ -91,31 +94,17 @@ impl Metrics {
 }
 
 impl Reading {
-    /// Why the node is not ready to serve, if it is not: a group that it is in has lost its quorum, or has not caught up yet.
+    /// Returns why the node is not ready, or `None` if all of its groups can serve.
+    ///
+    /// The text is the body of `/readyz`. It has one line for each
+    /// [unavailable](crate::groups::Unavailable) group, with the reason and the remedy.
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
-        let reasons: Vec<String> = self.groups.iter().filter_map(not_ready).collect();
-        (!reasons.is_empty()).then(|| reasons.join("\n"))
+        let line = |group: &GroupMetrics| {
+            let (name, reason) = (&group.name, group.unavailable.as_ref()?);
+            Some(format!("group {name}: {reason}; {}", reason.remedy()))
+        };
+        let lines: Vec<String> = self.groups.iter().filter_map(line).collect();
+        (!lines.is_empty()).then(|| lines.join("\n"))
     }
-}
-
-fn not_ready(group: &GroupMetrics) -> Option<String> {
-    let GroupMetrics { name, status, .. } = group;
-    if let Some(why) = &status.stopped {
-        return Some(format!("group {name} has stopped on this node: {why}"));
-    }
-    if let Some(missing) = &status.stalled {
-        let missing: Vec<String> = missing.iter().map(|it| it.short().to_string()).collect();
-        return Some(match missing.is_empty() {
-            true => format!("group {name} has lost its quorum"),
-            false => format!(
-                "group {name} has lost its quorum: {} do not answer",
-                missing.join(", ")
-            ),
-        });
-    }
-    (!status.is_online).then(|| match status.leader {
-        Some(_) => format!("group {name} is catching up"),
-        None => format!("group {name} has no leader yet"),
-    })
 }

@@ -149,6 +149,7 @@ mod tests {
         let identity = Identity {
             network: NetworkId::from("test"),
             secret_key: SecretKey::from(index.to_string().as_str()),
+            name: None,
             incarnation: Incarnation::from_bytes([1; 16]),
             addresses: vec![([10, 0, 0, 1], 1_000 + index).into()],
             wall: WallTime::default(),

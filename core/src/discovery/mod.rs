@@ -3,6 +3,7 @@
 // Discovery on a node: the worker that runs the machine, and the handle.
 
 mod handle;
+mod isolation;
 pub(crate) mod known_peers;
 mod links;
 mod renewal;
@@ -11,6 +12,7 @@ pub(crate) mod wallet;
 mod worker;
 
 pub use handle::{CatalogWatch, Discovery, Error, Events};
+pub(crate) use isolation::warn_if_isolated;
 pub use renewal::RenewalError;
 pub use smalti_base::wire::{HostAddr, PeerAddr};
 pub use smalti_discovery::{

@@ -95,6 +95,7 @@ pub(crate) fn start(
     let without_id = without_id.map(|peer| (peer.stand_in().id, peer.clone()));
     let without_id = without_id.collect();
     let machine = machine::Discovery::new(now, identity, config, rng);
+    runtime.record_name(machine.local());
     let catalog = watch::Sender::new(machine.catalog().clone());
 
     // Ended as soon as the node has left; links are not, since they carry the departure.
@@ -332,6 +333,7 @@ impl Worker {
         let addresses = self.connections.addresses();
         match &event {
             machine::Event::PeerDiscovered(entry) | machine::Event::PeerUpdated(entry) => {
+                self.receiving.runtime().record_name(entry);
                 addresses.name(*entry.id(), entry.addresses());
                 addresses.seen_at(*entry.id(), Reachable::of(entry).seen);
             }

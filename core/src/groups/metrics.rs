@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 
+use super::health::Unavailable;
 use super::view::GroupStatus;
 use crate::meters::Durations;
 
@@ -17,6 +18,8 @@ pub struct GroupMetrics {
     pub name: Arc<str>,
     /// Where the node stands.
     pub status: GroupStatus,
+    /// Why the group cannot serve on this node, or `None` if it can.
+    pub unavailable: Option<Unavailable>,
     /// How long commands of this node took, from when they were sent until they were applied here.
     pub commands: Durations,
     /// How long strong reads of this node took.

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::creation::{self, Creations, Deciders};
+use super::health::Unavailable;
 use super::inbox::{Event, Surroundings};
 use super::skipped::SkippedEntries;
 use super::switchboard::Switchboard;
@@ -153,14 +154,19 @@ impl Groups {
 
     /// Where the node stands in its groups, and what it has measured there.
     pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
+        let stall = self.0.store.as_ref().and_then(Store::stall);
         let members = self.members();
-        let metrics = members.iter().map(|(group, joined)| GroupMetrics {
-            group: *group,
-            name: joined.name.clone(),
-            status: joined.status.get(),
-            commands: joined.meter.commands.read(),
-            strong_reads: joined.meter.strong_reads.read(),
-            elections: joined.meter.elections.read(),
+        let metrics = members.iter().map(|(group, joined)| {
+            let status = joined.status.get();
+            GroupMetrics {
+                group: *group,
+                name: joined.name.clone(),
+                unavailable: Unavailable::of(&status, stall.filter(|_| joined.is_durable)),
+                status,
+                commands: joined.meter.commands.read(),
+                strong_reads: joined.meter.strong_reads.read(),
+                elections: joined.meter.elections.read(),
+            }
         });
         metrics.collect()
     }

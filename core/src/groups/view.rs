@@ -137,6 +137,13 @@ impl GroupStatus {
         self.kept_from..=self.last.index
     }
 
+    /// Returns whether the node knows a leader and has not detected a loss of quorum. The result
+    /// is `false` during an election, and if the group is forming or has stopped on this node.
+    #[must_use]
+    pub const fn has_quorum(&self) -> bool {
+        self.leader.is_some() && self.stalled.is_none()
+    }
+
     /// Whether the node leads.
     #[must_use]
     pub fn is_leader(&self) -> bool {

@@ -197,9 +197,12 @@ impl NetworkBuilder {
         self
     }
 
-    /// Serves the node's metrics at this address over HTTP, where Prometheus asks for them: `/metrics`. There are also `/livez`, and `/readyz`, which says by status 503
-    /// that a group of the node has lost its quorum or has not caught up. Port 0 takes any that is free. Anybody who can reach the address can read them: they
-    /// tell ids, names and counts, and nothing of what is in messages, commands or collections. Default: they are not served.
+    /// Serves `/metrics`, `/livez` and `/readyz` over HTTP at this address. By default, they are
+    /// not served. Port 0 selects a free port.
+    ///
+    /// `/readyz` returns status 503 while a group of this node is
+    /// [unavailable](crate::groups::Unavailable). The endpoints have no authentication. They
+    /// expose ids, names, counters and error messages, but no application data.
     pub const fn with_prometheus_addr(mut self, address: SocketAddr) -> Self {
         self.prometheus_addr = Some(address);
         self

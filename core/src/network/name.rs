@@ -3,10 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::Error;
+use smalti_base::id::is_valid_node_name;
 
-/// The maximum length of a name in bytes.
-const NAME_LEN_MAX: usize = 128;
+use super::Error;
 
 /// How a node gets its name.
 #[derive(Clone, Debug)]
@@ -20,7 +19,9 @@ pub(super) enum Naming {
 impl Naming {
     pub(super) fn validate(&self) -> Result<(), Error> {
         match self {
-            Self::Configured(name) if !is_valid(name) => Err(Error::InvalidName(name.clone())),
+            Self::Configured(name) if !is_valid_node_name(name) => {
+                Err(Error::InvalidName(name.clone()))
+            }
             _ => Ok(()),
         }
     }
@@ -42,15 +43,10 @@ impl Naming {
                 // A shared name would make unrelated processes look like restarts of each other.
                 let host = host_name.filter(|host| !is_placeholder(host))?;
                 let name = format!("{host}:{port}");
-                is_valid(&name).then(|| name.into())
+                is_valid_node_name(&name).then(|| name.into())
             }
         }
     }
-}
-
-fn is_valid(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte);
-    (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 /// Returns whether `host` is a name that unconfigured machines report.

@@ -22,6 +22,7 @@ pub(crate) use nearby::Both;
 pub use nearby::{DirectoryKeys, Nearby, Presence};
 use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::HostAddr;
+use smalti_discovery::PeerEntry;
 pub use stores::{OpenStore, Stores};
 use tokio::sync::oneshot;
 pub use transport::{
@@ -68,6 +69,10 @@ pub trait Transport: Send + Sync + 'static {
     fn host_name(&self) -> Option<String> {
         None
     }
+
+    /// Records the name in `entry`, so that logs and errors show it instead of the node's id. The
+    /// default implementation does nothing.
+    fn record_name(&self, _entry: &PeerEntry) {}
 
     /// Where `host` is now. Nothing is remembered from one call to the next. A runtime that knows no names, as by default,
     /// gives [`Unsupported`](io::ErrorKind::Unsupported).

@@ -12,6 +12,7 @@ mod round;
 #[cfg(test)]
 mod tests;
 pub(crate) mod text_file;
+mod watchdog;
 mod write_queue;
 
 use std::sync::Arc;

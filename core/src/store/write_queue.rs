@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{Recovered, Storage, StorageError};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::Done;
 use super::round::{Job, Reply, close, round};
@@ -48,6 +48,7 @@ pub(super) struct WriteQueue {
     runtime: Arc<dyn Runtime>,
     state: Mutex<State>,
     writes: Histogram,
+    round_started: Notify,
 }
 
 struct State {
@@ -106,6 +107,7 @@ impl WriteQueue {
                 begun: Instant::ZERO,
             }),
             writes: Histogram::default(),
+            round_started: Notify::new(),
         })
     }
 
@@ -142,6 +144,18 @@ impl WriteQueue {
         self.writes.read()
     }
 
+    /// Returns how long the current round has been running, or `None` if the storage is idle.
+    pub(super) fn pending_for(&self) -> Option<Duration> {
+        let now = self.runtime.now();
+        let state = self.lock();
+        matches!(state.storage, Place::Away).then(|| now.since(state.begun))
+    }
+
+    /// Waits until a round starts. Returns immediately if one has started since the last call.
+    pub(super) async fn round_started(&self) {
+        self.round_started.notified().await;
+    }
+
     /// The storage is closed.
     pub(super) fn closed(self: &Arc<Self>) {
         self.turn(State::closed);
@@ -166,13 +180,16 @@ impl WriteQueue {
         let (next, answers) = {
             let mut state = self.lock();
             change(&mut state);
-            (state.next(), std::mem::take(&mut state.answers))
+            let next = state.next();
+            if matches!(next, Some(Next::Round(..))) {
+                state.begun = self.runtime.now();
+            }
+            (next, std::mem::take(&mut state.answers))
         };
         // Not under the lock: work that the runtime refuses is dropped at once, and comes back here.
         match next {
             Some(Next::Round(storage, jobs)) => {
-                // Nobody else changes it: there is one round at a time.
-                self.lock().begun = self.runtime.now();
+                self.round_started.notify_one();
                 let round = round(self.clone(), storage, jobs);
                 self.runtime.blocking("store", round);
             }

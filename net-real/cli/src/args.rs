@@ -123,7 +123,7 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The voter, by its id or the beginning of it.
+        /// The voter: its name, its id, or a prefix of its id.
         #[arg(value_name = "PEER")]
         peer: String,
     },
@@ -266,6 +266,13 @@ pub(crate) struct NodeArguments {
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 
+    /// The node's name in logs and tools [default: HOSTNAME:PORT if --listen sets a port].
+    ///
+    /// Use a name that is unique and stays the same across restarts. It consists of up to 128
+    /// ASCII letters, digits and the characters -_.:/
+    #[arg(long, env = "SMALTI_NAME", value_name = "NAME")]
+    pub(crate) name: Option<String>,
+
     /// The node's secret key, so that it keeps its id: 64 hexadecimal digits, or any text, which is hashed
     /// to a key [default: that of the data directory, or a new one at each start].
     ///
@@ -388,8 +395,8 @@ pub(crate) struct ObserverArguments {
 
     /// A tag or a stream to show by this name where no peer tells it; may be repeated, or several separated by
     /// commas.
-    #[arg(long, env = "SMALTI_NAME", value_name = "NAME", value_delimiter = ',')]
-    pub(crate) name: Vec<String>,
+    #[arg(long, env = "SMALTI_LABEL", value_name = "NAME", value_delimiter = ',')]
+    pub(crate) label: Vec<String>,
 
     /// How long to wait, in seconds, for the network to be known.
     #[arg(

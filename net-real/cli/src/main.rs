@@ -102,7 +102,9 @@ impl Failure {
     /// The exit code of a node that has failed by it.
     const fn code(&self) -> u8 {
         match self {
-            Self::Start(network::Error::BootstrapWithoutId(_)) => 2,
+            Self::Start(network::Error::BootstrapWithoutId(_) | network::Error::InvalidName(_)) => {
+                2
+            }
             Self::Executor(_)
             | Self::Start(_)
             | Self::Signals(_)

@@ -7,13 +7,15 @@ use crate::args::{CommonArguments, NodeArguments};
 use crate::{Failure, print};
 
 pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
-    let joins = !arguments.bootstrap.is_empty();
     let config = Config::builder()
         .with_bootstrap(arguments.bootstrap)
         .with_tags(arguments.tag);
     let mut builder = configure(&arguments.common).with_discovery(config);
     if let Some(secret) = &arguments.secret {
         builder = builder.with_secret_key(secret.as_str());
+    }
+    if let Some(name) = arguments.name {
+        builder = builder.with_name(name);
     }
     if let Some(directory) = arguments.data_dir {
         builder = builder.with_data_dir(directory);
@@ -28,7 +30,7 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
         builder = builder.with_prometheus_addr(address);
     }
     let network = builder.build().await?;
-    let running = standalone::run(&network, joins);
+    let running = standalone::run(&network);
     // The one line that other nodes take for `--bootstrap`.
     print(&format!("{}\n", network.local().addr()))?;
     running.await.map_err(Failure::Signals)

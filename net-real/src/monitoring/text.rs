@@ -59,6 +59,7 @@ impl Collector for Collected {
         let Reading {
             network,
             peer,
+            name,
             peers,
             clock_behind,
             violations,
@@ -75,6 +76,7 @@ impl Collector for Collected {
         let labels = [
             ("network", &*network),
             ("peer", &*peer),
+            ("name", name.as_deref().unwrap_or_default()),
             ("version", version),
         ];
         metrics.info("node", "The node.", labels)?;
@@ -157,7 +159,7 @@ fn encode_functions(metrics: &mut Writer<'_, '_>, functions: &[FunctionMetrics])
 type OfGroup<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
 
 fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
-    let gauges: [OfGroup<u64>; 8] = [
+    let gauges: [OfGroup<u64>; 9] = [
         ("group_leads", "1 where this node leads the group.", |it| {
             it.status.is_leader().into()
         }),
@@ -168,8 +170,13 @@ fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::
         ),
         (
             "group_has_quorum",
-            "0 where so many voters are silent that the group has lost its quorum.",
-            |it| it.status.stalled.is_none().into(),
+            "1 if this node knows a leader and has not detected a loss of quorum.",
+            |it| it.status.has_quorum().into(),
+        ),
+        (
+            "group_ready",
+            "1 if the group can serve on this node, as reported by /readyz.",
+            |it| it.unavailable.is_none().into(),
         ),
         ("group_voters", "Voters of the group.", |it| {
             it.status.voters.len() as u64
@@ -197,6 +204,12 @@ fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::
         let values = groups.iter().map(|it| ([("group", &*it.name)], value(it)));
         metrics.gauge(name, help, values)?;
     }
+    let reasons = groups.iter().filter_map(|it| {
+        let reason = it.unavailable.as_ref()?.code();
+        Some(([("group", &*it.name), ("reason", reason)], 1))
+    });
+    let help = "1 for the reason why the group cannot serve on this node. Absent if it can.";
+    metrics.gauge("group_unavailable", help, reasons)?;
     let histograms: [OfGroup<&Durations>; 3] = [
         (
             "group_command",

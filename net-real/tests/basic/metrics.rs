@@ -144,7 +144,16 @@ async fn a_node_is_ready_once_its_groups_answer() {
     let prices = Map::<u8, u8>::writer_with_config(&first, unique_id!("prices"), config());
     let prices = soon("the first", prices).await.unwrap();
     let (status, why) = get(&first, "/readyz").await;
-    assert_eq!((status, &*why), (503, "group prices has no leader yet\n"));
+    assert_eq!(status, 503);
+    assert!(why.starts_with("group prices: forming"), "{why}");
+    let (_, scraped) = get(&first, "/metrics").await;
+    for sample in [
+        "smalti_group_has_quorum{group=\"prices\"} 0",
+        "smalti_group_ready{group=\"prices\"} 0",
+        "smalti_group_unavailable{group=\"prices\",reason=\"forming\"} 1",
+    ] {
+        assert!(scraped.lines().any(|line| line == sample), "{scraped}");
+    }
     let second = node(Some(&first)).build().await.unwrap();
     let there = Map::<u8, u8>::writer_with_config(&second, unique_id!("prices"), config());
     let there = soon("the second", there).await.unwrap();

@@ -12,9 +12,12 @@ mod crash_loop;
 mod diverging;
 mod failover;
 mod forming;
+mod health;
 mod idle;
 mod journal;
 mod leaving;
+#[path = "../common/log.rs"]
+mod log;
 mod meeting;
 mod operators;
 mod recovering;

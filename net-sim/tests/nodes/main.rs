@@ -1,7 +1,10 @@
 //! Whole nodes under simulated faults: how they find each other, their streams, and who holds a lease.
 
+mod first_contact;
 mod functions;
 mod leases;
+#[path = "../common/log.rs"]
+mod log;
 mod nearby;
 mod restarts;
 mod stalled_peers;

@@ -182,6 +182,7 @@ impl Environment<Node> for Network {
         let identity = Identity {
             network: NETWORK,
             secret_key: member.key.clone(),
+            name: None,
             incarnation,
             addresses: member.address.addresses.clone(),
             wall,

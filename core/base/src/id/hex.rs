@@ -61,11 +61,15 @@ impl ParseIdError {
 /// text formats, raw bytes in binary ones.
 #[macro_export]
 macro_rules! text_and_serde {
-    (impl [$($generic:ident)?] for $type:ty, $what:literal) => {
+    (impl [$($generic:ident)?] for $type:ty, $what:literal $(, $(#[$doc:meta])* label = $label:path)?) => {
         impl $(<$generic>)? $type {
             /// The first ten hex digits: enough to tell apart by eye, not to identify.
+            $($(#[$doc])*)?
             #[must_use]
             pub fn short(&self) -> String {
+                $(if let Some(label) = $label(self) {
+                    return label;
+                })?
                 $crate::id::hex::encode(&self.as_bytes()[..5])
             }
         }

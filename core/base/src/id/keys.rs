@@ -62,7 +62,14 @@ impl PeerId {
     }
 }
 
-crate::text_and_serde!(impl [] for PeerId, "peer id");
+crate::text_and_serde!(
+    impl [] for PeerId, "peer id",
+    ///
+    /// If this process has learned the node's name, returns the name instead, as does `Debug`. If
+    /// a node that started later has the same name, the result is `name#digits`. Use the result
+    /// only for display, because it can change and a node chooses its own name.
+    label = super::node_names::label
+);
 
 /// The signature is not that of the peer over the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

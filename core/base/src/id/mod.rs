@@ -10,6 +10,7 @@ pub mod hex;
 mod incarnation;
 mod keys;
 mod names;
+mod node_names;
 mod remembered;
 
 use std::cmp::Ordering;
@@ -19,6 +20,8 @@ use std::marker::PhantomData;
 pub use hex::ParseIdError;
 pub use incarnation::Incarnation;
 pub use keys::{InvalidSignature, PeerId, SecretKey, Signature};
+#[doc(hidden)]
+pub use node_names::{is_valid_node_name, record_node_name};
 use rand::Rng;
 #[doc(hidden)]
 pub use remembered::remember_signatures;

@@ -1,11 +1,15 @@
 //! How a node takes leave.
 
+use std::collections::VecDeque;
+
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::PeerAddr;
 
 use super::super::context::Context;
 use super::super::io::{Output, RequestError, RequestId};
 use super::super::overlay::views::Change;
+use super::super::sync::{Ended, OUTGOING_MAX};
 use super::Discovery;
 
 /// How long a node that has no neighbour at the moment looks for one to tell that it leaves.
@@ -17,13 +21,50 @@ const ASKED_AT_ONCE: usize = 3;
 /// How long it stays with the one that it has found. Where it loses its place again meanwhile, what it has said may be lost too.
 const STAY: Duration = Duration::from_millis(250);
 
-/// The departure of a node without neighbours, or with a single one.
+/// After this time, a first contact is connected to the overlay and receives its broadcasts.
+const FIRST_CONTACT_TTL: Duration = Duration::from_secs(10);
+
+/// Peers that this node has recently met through a catalog sync, oldest first.
+///
+/// Such a peer has this node's entry but may not be connected to its overlay yet, so a broadcast
+/// of the leave message would not reach it.
+#[derive(Default)]
+pub(super) struct FirstContacts(VecDeque<(PeerId, Instant)>);
+
+impl FirstContacts {
+    pub(super) fn insert(&mut self, now: Instant, peer: PeerId) {
+        self.remove(&peer);
+        if self.0.len() == OUTGOING_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((peer, now + FIRST_CONTACT_TTL));
+    }
+
+    pub(super) fn remove(&mut self, peer: &PeerId) {
+        self.0.retain(|(contact, _)| contact != peer);
+    }
+}
+
+/// A departure that waits until other nodes have received the leave message.
 pub(super) struct Leaving {
     request: RequestId,
     /// Nobody is looked for any longer after this instant.
     until: Instant,
     /// Somebody has been told, and will have heard by then.
     heard_at: Instant,
+    /// The number of open sync sessions that deliver the leave message to first contacts.
+    notifications: usize,
+    /// When these sessions are abandoned.
+    notifications_until: Instant,
+}
+
+impl Leaving {
+    fn ends_at(&self) -> Instant {
+        match self.notifications {
+            0 => self.until.min(self.heard_at),
+            _ => self.notifications_until,
+        }
+    }
 }
 
 impl Discovery {
@@ -35,7 +76,7 @@ impl Discovery {
     /// When [`go_on_leaving`](Self::go_on_leaving) has something to do.
     pub(super) fn leaves_at(&self) -> Instant {
         let leaving = self.leaving.as_ref();
-        leaving.map_or(Instant::FAR_FUTURE, |it| it.until.min(it.heard_at))
+        leaving.map_or(Instant::FAR_FUTURE, Leaving::ends_at)
     }
 
     /// Tells every neighbour that this node leaves, and ends.
@@ -48,18 +89,29 @@ impl Discovery {
         self.records.put_own(now, self.own.entry().clone());
         let is_anybody_there = self.catalog().peers_count() > 0 || self.views.knows_anybody();
         let neighbours = self.views.active().len();
-        if !self.is_known || neighbours > 1 || !is_anybody_there {
+        let needs_neighbour = self.is_known && neighbours <= 1 && is_anybody_there;
+        let notifications = self.notify_first_contacts(now, request);
+        if !needs_neighbour && notifications == 0 {
             self.say_farewell(now, request);
             return;
         }
         self.push_farewell(now);
         self.leaving = Some(Leaving {
             request,
-            until: now + ALONE_MAX,
+            until: if needs_neighbour {
+                now + ALONE_MAX
+            } else {
+                now
+            },
             heard_at: Instant::FAR_FUTURE,
+            notifications,
+            notifications_until: now + ALONE_MAX,
         });
         self.announce_at = Instant::FAR_FUTURE;
         self.publish_at = Instant::FAR_FUTURE;
+        if !needs_neighbour {
+            return;
+        }
         let local = self.own.id();
         for _ in 0..ASKED_AT_ONCE {
             let mut ctx = context!(self, now);
@@ -69,6 +121,35 @@ impl Discovery {
             }
         }
         self.views.discovered(now);
+    }
+
+    /// Opens a sync session, which delivers the leave message, with each first contact that has
+    /// not left. Returns the number of sessions.
+    fn notify_first_contacts(&mut self, now: Instant, request: RequestId) -> usize {
+        let mut opened = 0;
+        for (peer, expires_at) in std::mem::take(&mut self.first_contacts.0) {
+            let record = self.catalog().record(&peer);
+            let has_left = record.is_some_and(|record| record.entry.is_departed());
+            if expires_at <= now || has_left || self.views.is_active(&peer) {
+                continue;
+            }
+            let address = self.records.address_of(&peer);
+            let address = address.unwrap_or_else(|| PeerAddr::new(peer, []));
+            let mut ctx = context!(self, now);
+            opened += usize::from(self.sessions.open(&mut ctx, address, Some(request)));
+        }
+        opened
+    }
+
+    /// Returns whether `ended` was a session with a first contact, and stops waiting for it.
+    pub(super) fn end_notification(&mut self, ended: &Ended) -> bool {
+        match &mut self.leaving {
+            Some(leaving) if ended.request == Some(leaving.request) => {
+                leaving.notifications -= 1;
+                true
+            }
+            _ => false,
+        }
     }
 
     /// The link with `peer` has ended. A neighbour that hears that this node leaves closes it; one that only needs its place for
@@ -91,7 +172,7 @@ impl Discovery {
         } else {
             leaving.heard_at = leaving.heard_at.min(now + STAY);
         }
-        if leaving.heard_at.min(leaving.until) <= now {
+        if leaving.ends_at() <= now {
             let request = leaving.request;
             self.say_farewell(now, request);
         }
@@ -107,7 +188,7 @@ impl Discovery {
     fn say_farewell(&mut self, now: Instant, request: RequestId) {
         self.push_farewell(now);
         for ended in self.sessions.close_all(&mut self.outputs) {
-            if let Some(request) = ended.request {
+            if let Some(request) = ended.request.filter(|other| *other != request) {
                 let result = Err(RequestError::Left);
                 self.outputs.push_back(Output::Done { request, result });
             }

@@ -102,6 +102,7 @@ impl Net {
         let identity = Identity {
             network: NetworkId::from("test"),
             secret_key: self.keys[index].clone(),
+            name: None,
             incarnation: Incarnation::from_rng(&mut rng),
             addresses: self.address(index).addresses,
             wall,

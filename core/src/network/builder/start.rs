@@ -99,6 +99,7 @@ impl NetworkBuilder {
         let identity = Identity {
             network: self.network,
             secret_key: state.secret_key.clone(),
+            name: name.clone(),
             incarnation,
             addresses: endpoint.addresses(),
             wall: runtime.wall(),
@@ -107,6 +108,10 @@ impl NetworkBuilder {
         let (bootstrap, remembered) = (config.bootstrap.clone(), config.remembered.clone());
         let discovery =
             discovery::start(&tasks, &connections, listeners.discovery, identity, config);
+        discovery::warn_if_isolated(&tasks, &discovery, &bootstrap, nearby.is_some());
+        if let Some(store) = state.store.clone() {
+            tasks.spawn("disk watchdog", store.report_stalls(tasks.clone()));
+        }
         relays::start(
             &tasks,
             &connections,

@@ -176,10 +176,11 @@ pub(super) fn find<'a>(report: &'a Report, wanted: &str) -> Result<&'a Group, St
     }
 }
 
-/// The voter whose id begins so.
+/// Returns the voter whose name is `wanted`, or whose id starts with it.
 fn find_voter(group: &Group, wanted: &str) -> Result<PeerId, String> {
     let begins = |voter: &&PeerId| !wanted.is_empty() && voter.to_string().starts_with(wanted);
-    let found: Vec<&PeerId> = group.voters.iter().filter(begins).collect();
+    let matches = |voter: &&PeerId| voter.short() == wanted || begins(voter);
+    let found: Vec<&PeerId> = group.voters.iter().filter(matches).collect();
     let (name, voters) = (&group.name, list(&group.voters));
     match found[..] {
         [voter] => Ok(*voter),
@@ -207,6 +208,7 @@ mod tests {
     fn report(has_quorum: bool) -> Report {
         let of = |byte: u8| Peer {
             id: peer(byte),
+            name: None,
             addresses: Vec::new(),
             tags: Vec::new(),
             streams: Vec::new(),
@@ -221,8 +223,7 @@ mod tests {
             role: "follower",
             online: has_quorum,
             behind: 7 - u64::from(byte),
-            is_cut_off: false,
-            waiting: None,
+            unavailable: None,
         };
         let group = |(at, name): (u8, &&str)| Group {
             id: GroupId::from_bytes([at + 16; 32]),

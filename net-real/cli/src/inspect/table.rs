@@ -125,7 +125,7 @@ pub(crate) fn member_row(group: &Group, member: &Member) -> [String; 7] {
         group.term.to_string(),
         group.committed.to_string(),
         member.behind.to_string(),
-        member.state(group),
+        member.state(),
     ]
 }
 
@@ -205,10 +205,11 @@ pub(crate) fn human_duration(duration: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use smalti::groups::Unavailable;
     use smalti::{FunctionId, GroupId, StreamId, Tag};
 
     use super::*;
-    use crate::observer::Unread;
+    use crate::observer::{Reason, Unread};
 
     fn peer(byte: u8) -> PeerId {
         PeerId::from_bytes([byte; 32])
@@ -217,6 +218,7 @@ mod tests {
     fn report() -> Report {
         let of = |byte: u8, tags: &[&str], rtt_us| Peer {
             id: peer(byte),
+            name: None,
             addresses: vec!["192.0.2.1:4433".parse().unwrap(); usize::from(byte)],
             tags: tags.iter().map(|tag| (*tag).to_owned()).collect(),
             streams: Vec::new(),
@@ -285,8 +287,7 @@ all is well
             role,
             online,
             behind,
-            is_cut_off: false,
-            waiting: None,
+            unavailable: (!online).then(|| Reason::from(&Unavailable::CatchingUp)),
         };
         report.groups.push(Group {
             id: GroupId::from("prices"),
@@ -311,7 +312,7 @@ shop.price  2         1        100      1.250 ms  7
 
 GROUP   PEER        ROLE      TERM  COMMITTED  BEHIND  STATE
 prices  0202020202  leader    4     1207       0       online
-        0101010101  follower                   2       not online yet
+        0101010101  follower                   2       catching up
 
 1 problem:
   0101010101 has not caught up with group prices

@@ -16,10 +16,10 @@ use smalti::{GroupId, Network, PeerId, QuicRuntime, Random, SecretKey};
 use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};
 
-#[cfg(test)]
-pub(crate) use self::report::Unread;
 use self::report::{Answers, Names};
 pub(crate) use self::report::{Function, Group, Member, Peer, Report, Stream};
+#[cfg(test)]
+pub(crate) use self::report::{Reason, Unread};
 use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::node::configure;
@@ -80,7 +80,9 @@ pub(crate) async fn observe<R>(
     let config = Config::builder()
         .with_bootstrap(arguments.bootstrap.clone())
         .with_rtt_probe_interval(RTT_PROBE_INTERVAL);
-    let mut builder = configure(&arguments.common).with_discovery(config);
+    let mut builder = configure(&arguments.common)
+        .without_name()
+        .with_discovery(config);
     if let Some(key) = key {
         builder = builder.with_secret_key(key);
     }
@@ -114,7 +116,7 @@ impl Observer {
         Ok(Self {
             network,
             runtime,
-            names: arguments.name.clone(),
+            names: arguments.label.clone(),
             has_settled,
             latest,
         })

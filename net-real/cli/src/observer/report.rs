@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::Serialize;
 use smalti::discovery::Catalog;
 use smalti::functions::FunctionReport;
-use smalti::groups::{GroupReport, Role};
+use smalti::groups::{GroupReport, Role, Unavailable};
 use smalti::network::{Inspection, WayTo};
 use smalti::streams::{HistoryReport, StreamReport, UnreadReport};
 use smalti::time::{Duration, WallTime};
@@ -43,6 +43,8 @@ pub(crate) struct Report {
 #[derive(Debug, Serialize)]
 pub(crate) struct Peer {
     pub(crate) id: PeerId,
+    /// The node's name, if it has one.
+    pub(crate) name: Option<String>,
     pub(crate) addresses: Vec<SocketAddr>,
     /// Whether this command reaches it through a relay alone.
     pub(crate) relayed: bool,
@@ -125,21 +127,32 @@ pub(crate) struct Member {
     pub(crate) online: bool,
     /// Entries that some member knew to be committed when the peers were asked for the first time, and that this one has not applied.
     pub(crate) behind: u64,
-    /// Whether it reaches too few of the other voters, though the group goes on.
-    pub(crate) is_cut_off: bool,
-    /// For whom the peer waits, and why, where it belongs to no generation of the group yet.
-    pub(crate) waiting: Option<String>,
+    /// Why the group cannot serve on this member, or `None` if it can.
+    pub(crate) unavailable: Option<Reason>,
 }
 
 impl Member {
-    /// Whether it works, and what keeps it from that.
-    pub(crate) fn state(&self, group: &Group) -> String {
-        match (&self.waiting, &group.missing) {
-            (Some(waiting), _) => format!("waiting: {waiting}"),
-            (None, Some(_)) if self.role != "stopped" => "no quorum".to_owned(),
-            _ if self.is_cut_off => "cut off".to_owned(),
-            _ if self.online => "online".to_owned(),
-            _ => "not online yet".to_owned(),
+    /// Returns the text of the `STATE` column.
+    pub(crate) fn state(&self) -> String {
+        let code = self.unavailable.as_ref().map_or("online", |it| it.code);
+        code.replace('_', " ")
+    }
+}
+
+/// An [`Unavailable`] as text.
+#[derive(Debug, Serialize)]
+pub(crate) struct Reason {
+    pub(crate) code: &'static str,
+    pub(crate) description: String,
+    pub(crate) remedy: &'static str,
+}
+
+impl From<&Unavailable> for Reason {
+    fn from(reason: &Unavailable) -> Self {
+        Self {
+            code: reason.code(),
+            description: printable(&reason.to_string()),
+            remedy: reason.remedy(),
         }
     }
 }
@@ -196,6 +209,7 @@ impl Report {
     ) -> Self {
         let peers = catalog.peers().map(|entry| Peer {
             id: *entry.id(),
+            name: entry.name().map(str::to_owned),
             addresses: entry.addresses().to_vec(),
             relayed: network.way_to(*entry.id()) == Some(WayTo::Relayed),
             tags: entry.tags().iter().map(|tag| names.tag(tag)).collect(),
@@ -264,38 +278,30 @@ impl Group {
 
     fn problems(&self) -> Vec<String> {
         let name = &self.name;
-        if let Some(missing) = &self.missing {
-            let missing: Vec<String> = missing.iter().map(PeerId::short).collect();
-            let who = match missing.is_empty() {
-                true => "nobody knows its voters".to_owned(),
-                false => format!("{} do not answer", missing.join(", ")),
-            };
-            return vec![format!("group {name} has lost its quorum: {who}")];
-        }
+        let lost = self.missing.as_deref();
+        let lost = lost.map(|missing| Unavailable::QuorumLost(missing.into()));
         let of_member = |member: &Member| {
             let peer = member.peer.short();
-            match &member.waiting {
-                Some(waiting) => Some(format!("{peer} waits for group {name}: {waiting}")),
-                None if member.role == "stopped" => Some(format!(
-                    "group {name} has stopped on {peer}; its log says why"
-                )),
-                None if member.is_cut_off => Some(format!(
-                    "{peer} does not reach the other voters of group {name}"
-                )),
-                None if !member.online && self.leader.is_none() => {
-                    Some(format!("{peer} knows no leader of group {name}"))
-                }
-                None if !member.online => {
-                    Some(format!("{peer} has not caught up with group {name}"))
-                }
-                None if member.behind > BEHIND_MAX => {
-                    let behind = member.behind;
-                    Some(format!("{peer} is {behind} entries behind in group {name}"))
-                }
-                None => None,
-            }
+            let Some(reason) = &member.unavailable else {
+                let behind = member.behind;
+                return (behind > BEHIND_MAX)
+                    .then(|| format!("group {name} on {peer}: {behind} entries behind"));
+            };
+            let remedy = match (reason.code, &lost) {
+                // The line for the whole group covers these.
+                ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
+                // The other members have a quorum, so `recover` would fork the group.
+                ("quorum_lost", None) => "this member is partitioned; check its network",
+                _ => reason.remedy,
+            };
+            let description = &reason.description;
+            Some(format!("group {name} on {peer}: {description}; {remedy}"))
         };
-        self.members.iter().filter_map(of_member).collect()
+        let of_group = lost
+            .iter()
+            .map(|lost| format!("group {name}: {lost}; {}", lost.remedy()));
+        let of_members = self.members.iter().filter_map(of_member);
+        of_group.chain(of_members).collect()
     }
 }
 
@@ -323,8 +329,7 @@ fn groups(answers: &Answers<'_>) -> Vec<Group> {
             role: role(it.role),
             online: it.is_online,
             behind: before.saturating_sub(it.applied.0),
-            is_cut_off: it.missing.is_some() && latest.missing.is_none(),
-            waiting: it.waiting.as_ref().map(|it| printable(&it.to_string())),
+            unavailable: it.unavailable.as_ref().map(Reason::from),
         });
         Some(Group {
             id,

@@ -313,8 +313,7 @@ mod tests {
                 role: "leader",
                 online: true,
                 behind: *behind,
-                is_cut_off: false,
-                waiting: None,
+                unavailable: None,
             }],
         };
         Report {

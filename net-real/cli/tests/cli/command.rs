@@ -141,7 +141,7 @@ async fn an_inspection_says_for_whom_a_group_waits() {
     let orders = Map::<String, u64>::writer(&waits, StoreId::from("orders")).await;
     let _orders = orders.unwrap();
 
-    let expected = format!("waiting: bootstrap peer {} does not answer", absent.short());
+    let expected = format!("forming: bootstrap peer {} does not answer", absent.short());
     bounded(async {
         loop {
             let arguments = ["-n", "waiting", "-b", &known.line, LISTEN[0], LISTEN[1]];
@@ -610,4 +610,20 @@ fn tokens_are_issued_and_shown() {
     std::fs::write(&other, said(&["key", "--of", &other]).1).unwrap();
     assert_eq!(said(&["show", token.trim(), "--key", &other]).0, Some(1));
     assert_eq!(said(&["show", "nonsense"]).0, Some(1));
+}
+
+#[test]
+fn inspect_shows_the_name_of_a_node_instead_of_its_id() {
+    let mut command = smalti(&["node", "-n", "named", LISTEN[0], LISTEN[1]]);
+    command.env("SMALTI_NAME", "shop-0");
+    let node = Node::spawn(command);
+    let arguments = ["-n", "named", "-b", &node.line, LISTEN[0], LISTEN[1]];
+    let table = text(&inspect(&arguments).stdout);
+    assert!(table.contains("\nshop-0  127.0.0.1:"), "{table}");
+    let json = inspect(&[&arguments[..], &["--json"]].concat()).stdout;
+    let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
+    assert_eq!(json["peers"][0]["name"], "shop-0");
+
+    let invalid = smalti(&["node", "-n", "named", "--name", "shop 0"]).output();
+    assert_eq!(invalid.unwrap().status.code(), Some(2));
 }

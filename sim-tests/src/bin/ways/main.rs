@@ -42,7 +42,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let Some(relay) = options.relay else {
         let network = builder.with_relaying().build().await?;
         println!("{}", network.local().addr());
-        return Ok(standalone::run(&network, false).await?);
+        return Ok(standalone::run(&network).await?);
     };
     let network = builder.with_bootstrap(relay.clone()).build().await?;
     let mut catalog = network.discovery().catalog_watch();

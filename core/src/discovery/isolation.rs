@@ -1,0 +1,47 @@
+//! The warning of a node that looks for peers and finds none.
+
+use smalti_base::time::Duration;
+use smalti_discovery::BootstrapPeer;
+
+use super::Discovery;
+use crate::task::Tasks;
+
+const WARN_AFTER: Duration = Duration::from_secs(10);
+
+/// Logs one warning if the node has found no peer after 10 s.
+///
+/// A node that has no bootstrap peer except itself and does not search (`is_searching`) is alone
+/// deliberately, and logs nothing.
+pub(crate) fn warn_if_isolated(
+    tasks: &Tasks,
+    discovery: &Discovery,
+    bootstrap: &[BootstrapPeer],
+    is_searching: bool,
+) {
+    let local = discovery.local_id();
+    let others = bootstrap.iter().filter(|peer| peer.id != Some(local));
+    let bootstrap: Vec<String> = others.map(ToString::to_string).collect();
+    if bootstrap.is_empty() && !is_searching {
+        return;
+    }
+    let (timers, mut catalog) = (tasks.clone(), discovery.catalog_watch());
+    tasks.spawn("wait for the first peer", async move {
+        let found = catalog.wait_for(|catalog| catalog.peers_count() > 0);
+        let found = timers.timeout(WARN_AFTER, "first peer", found).await;
+        if found.is_some() {
+            return;
+        }
+        if bootstrap.is_empty() {
+            tracing::warn!(
+                "no peer found after {WARN_AFTER:?}; set bootstrap peers if this network blocks \
+                 discovery, or `no_auto_bootstrap` if this node is meant to run alone"
+            );
+        } else {
+            tracing::warn!(
+                bootstrap = %bootstrap.join(" "),
+                "no peer found after {WARN_AFTER:?}; check that the bootstrap peers are running \
+                 with the same network name and secret, and that UDP is not blocked"
+            );
+        }
+    });
+}

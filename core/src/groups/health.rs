@@ -1,0 +1,153 @@
+//! The reasons why a group cannot serve on a node.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+
+use super::view::GroupStatus;
+use super::waiting::Waiting;
+
+/// The reason why a group cannot serve on a node.
+///
+/// `/readyz`, the metrics and `smalti inspect` all report this value. `Display` describes the
+/// condition, and [`remedy`](Self::remedy) describes what an operator can do about it.
+///
+/// # Examples
+/// ```
+/// # fn report(network: &smalti::Network) {
+/// for group in network.metrics().read().groups {
+///     if let Some(reason) = &group.unavailable {
+///         println!("{}: {reason}; {}", group.name, reason.remedy());
+///     }
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Unavailable {
+    /// The group has stopped on this node. The string is the [cause](super::Stopped).
+    Stopped(Box<str>),
+    /// The group is durable, and an operation on the node's disk has been pending for this long.
+    /// Reported after 5 s.
+    DiskStalled(Duration),
+    /// The node has not joined or created a generation of the group yet.
+    Forming(Option<Waiting>),
+    /// The node cannot reach a majority of the voters. These voters are unreachable.
+    QuorumLost(Arc<[PeerId]>),
+    /// The node knows no leader, usually because an election is in progress.
+    NoLeader,
+    /// The node follows a leader, but has not applied all acknowledged writes yet.
+    CatchingUp,
+}
+
+impl Unavailable {
+    /// Returns the reason why a group with this status cannot serve. If several apply, the root
+    /// cause is returned: a stalled disk, for example, also prevents a node from catching up.
+    pub(super) fn of(status: &GroupStatus, disk_stall: Option<Duration>) -> Option<Self> {
+        if let Some(cause) = &status.stopped {
+            return Some(Self::Stopped(cause.to_string().into()));
+        }
+        if let Some(duration) = disk_stall {
+            return Some(Self::DiskStalled(duration));
+        }
+        if let Some(unreachable) = &status.stalled {
+            return Some(Self::QuorumLost(unreachable.clone()));
+        }
+        if status.generation.is_none() || status.waiting.is_some() {
+            return Some(Self::Forming(status.waiting.clone()));
+        }
+        if status.leader.is_none() {
+            return Some(Self::NoLeader);
+        }
+        (!status.is_online).then_some(Self::CatchingUp)
+    }
+
+    /// Returns a stable identifier of the variant, such as `quorum_lost`. It is the `reason` label
+    /// of the metric `smalti_group_unavailable`.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Stopped(_) => "stopped",
+            Self::DiskStalled(_) => "disk_stalled",
+            Self::Forming(_) => "forming",
+            Self::QuorumLost(_) => "quorum_lost",
+            Self::NoLeader => "no_leader",
+            Self::CatchingUp => "catching_up",
+        }
+    }
+
+    /// Returns advice for the operator. The wording may change between releases.
+    #[must_use]
+    pub const fn remedy(&self) -> &'static str {
+        match self {
+            Self::Stopped(_) => "fix the cause, then restart this node",
+            Self::DiskStalled(_) => "check the disk of this node, or replace the node",
+            Self::Forming(_) => {
+                "if this persists, check that all bootstrap peers are running and reachable"
+            }
+            Self::QuorumLost(_) => {
+                "restart or reconnect the unreachable voters; if they are permanently lost, run \
+                 `smalti group recover`"
+            }
+            Self::NoLeader => "if this persists, check the network and the load of the voters",
+            Self::CatchingUp => "wait, and do not stop another node until this one is ready",
+        }
+    }
+}
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stopped(cause) => write!(f, "stopped: {cause}"),
+            Self::DiskStalled(duration) => {
+                write!(f, "disk stalled for {} s", duration.as_secs())
+            }
+            Self::Forming(None) => f.write_str("forming"),
+            Self::Forming(Some(waiting)) => write!(f, "forming: {waiting}"),
+            Self::QuorumLost(voters) if voters.is_empty() => f.write_str("quorum lost"),
+            Self::QuorumLost(voters) => {
+                let voters: Vec<String> = voters.iter().map(PeerId::short).collect();
+                write!(f, "quorum lost: cannot reach {}", voters.join(", "))
+            }
+            Self::NoLeader => f.write_str("no leader"),
+            Self::CatchingUp => f.write_str("catching up"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::Digest;
+    use smalti_consensus::Generation;
+
+    use super::*;
+    use crate::groups::Stopped;
+
+    #[test]
+    fn each_status_has_its_reason_and_quorum_flag() {
+        let check = |status: &GroupStatus, code: Option<&str>, has_quorum: bool| {
+            assert_eq!(Unavailable::of(status, None).map(|it| it.code()), code);
+            assert_eq!(status.has_quorum(), has_quorum, "{code:?}");
+        };
+        let peer = PeerId::from_bytes([1; 32]);
+        let mut status = GroupStatus::new();
+        check(&status, Some("forming"), false);
+        status.generation = Some(Generation(Digest::from_bytes([1; 32])));
+        check(&status, Some("no_leader"), false);
+        status.leader = Some(peer);
+        check(&status, Some("catching_up"), true);
+        status.is_online = true;
+        check(&status, None, true);
+        check(&status.after_stop(Stopped::Left), Some("stopped"), false);
+
+        let stall = Duration::from_secs(7);
+        let reason = Unavailable::of(&status, Some(stall));
+        assert_eq!(reason, Some(Unavailable::DiskStalled(stall)));
+
+        status.stalled = Some([peer].into());
+        check(&status, Some("quorum_lost"), false);
+    }
+}

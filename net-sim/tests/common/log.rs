@@ -1,0 +1,34 @@
+//! Captures the log of a simulation.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use smalti_base::sync::IgnorePoison;
+
+#[derive(Clone, Default)]
+struct Buffer(Arc<Mutex<Vec<u8>>>);
+
+impl io::Write for Buffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().ignore_poison().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the warnings and errors that `run` logs on this thread.
+pub(crate) fn warnings(run: impl FnOnce()) -> String {
+    // While only one subscriber exists, `tracing` caches a callsite as disabled if a thread
+    // without a subscriber reaches it first. A second subscriber prevents that.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let buffer = Buffer::default();
+    let writer = buffer.clone();
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::WARN)
+        .without_time()
+        .with_writer(move || writer.clone());
+    tracing::subscriber::with_default(subscriber.finish(), run);
+    String::from_utf8_lossy(&buffer.0.lock().ignore_poison()).into_owned()
+}
