@@ -91,6 +91,13 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DifferencesIgnored
         | Mutant::LearnersNotHeard
         | Mutant::LeaversNotReplaced
+        | Mutant::JointCommitByNewVoters
+        | Mutant::JointElectionByNewVoters
+        | Mutant::JointReadByNewVoters
+        | Mutant::TargetUnconfirmed
+        | Mutant::VoteKeptAtShutdown
+        | Mutant::ReadyBeforeVoting
+        | Mutant::LastCopyDeleted
         // Whoever wants something of the group misses its leader soon all the same.
         | Mutant::SilentLeaderNotMissed
         | Mutant::ReaderBelieved

@@ -23,8 +23,8 @@ pub(crate) const fn may_say(message: &Message) -> bool {
         | Message::FetchManifest
         | Message::FetchState { .. }
         | Message::FetchChunk { .. } => true,
-        // It was a voter, and no longer wants to be one, or is gone.
-        Message::Leave | Message::Farewell | Message::AskToStop => true,
+        // It has left, or wants to stop.
+        Message::Farewell | Message::AskToStop => true,
         // What it has kept, which is checked by a certificate and not believed.
         Message::Kept(kept) => matches!(
             **kept,
@@ -39,7 +39,7 @@ pub(crate) const fn may_say(message: &Message) -> bool {
         | Message::TimeoutNow { .. }
         | Message::Sleep { .. }
         | Message::NotLeader { .. }
-        | Message::Released
+        | Message::Cleared(_)
         | Message::MayStop => false,
         // What the log is, and the state.
         Message::Append(_)
@@ -68,6 +68,7 @@ const fn of_itself(hello: &Hello) -> Hello {
         terms: hello.terms,
         patience: hello.patience,
         preference: LeadershipPreference::Observer,
+        intent: hello.intent,
         ping: hello.ping,
         pong: hello.pong,
         awaits_answer: hello.awaits_answer,

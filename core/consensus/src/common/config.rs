@@ -246,12 +246,11 @@ mod tests {
 
     #[test]
     fn times_that_cannot_be_added_up_are_refused() {
-        let long: [fn(&mut Config) -> &mut Duration; 10] = [
+        let long: [fn(&mut Config) -> &mut Duration; 9] = [
             |it| &mut it.heartbeat_interval,
             |it| &mut it.heartbeat_jitter,
             |it| &mut it.election_timeout,
             |it| &mut it.election_timeout_jitter,
-            |it| &mut it.bootstrap_delay,
             |it| &mut it.forward_timeout,
             |it| &mut it.query_timeout,
             |it| &mut it.fetch_timeout,

@@ -54,13 +54,13 @@ pub enum Input {
     TransferLeadership,
     /// An operator says that a voter is gone for good: the leader is to remove it. Ignored where the leader hears it.
     Remove(PeerId),
-    /// The node leaves the group for good, once the others can go on without it.
+    /// Leaves the group permanently, once the other members can continue without this one. The
+    /// request is [refused](Event::LeaveRefused) if no other member can take over the data.
     Leave,
-    /// Like [`Leave`](Self::Leave), but the member stops waiting for the others at this deadline,
-    /// or when it has no peers.
+    /// Like [`Leave`](Self::Leave), but the request is also refused at this deadline.
     LeaveBy(Instant),
     /// The member stops gracefully, at this deadline at the latest. A durable member transfers its
-    /// leadership and remains a voter. An in-memory member leaves the group.
+    /// leadership, and its vote if a learner can take it. An in-memory member leaves the group.
     ShutDownBy(Instant),
     /// The node waits until it [may be stopped](crate::Status::may_stop).
     AskToStop,
@@ -232,6 +232,15 @@ pub enum StopReason {
     Diverged(Index),
 }
 
+/// The reason why a member cannot leave its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaveRefusal {
+    /// The member is the only durable voter, and no other member has taken over its data.
+    LastCopy,
+    /// The group has no leader, or the remaining voters would lack a reachable majority.
+    NoQuorum,
+}
+
 /// What others may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
@@ -248,6 +257,8 @@ pub enum Event {
     Restored(Index),
     /// It votes now, or no longer.
     Voting(bool),
+    /// A request to leave has failed. The member keeps running.
+    LeaveRefused(LeaveRefusal),
     /// The generation that it belonged to was discarded for another, to which it belongs now. Its state machine
     /// is as it was before any command. Calls and reads that were open end as discarded. A member that may only read also
     /// gives one up that has not ended, as far as is known, where all those that may write are elsewhere.

@@ -133,8 +133,6 @@ pub enum Message {
         /// All that was acknowledged before the request lies at or below.
         index: Index,
     },
-    /// The sender leaves for good: it is to vote no longer, and to be made no voter.
-    Leave,
     /// Asks for committed entries.
     Fetch {
         /// The first.
@@ -190,8 +188,9 @@ pub enum Message {
     },
     /// Of a generation that has no leader. Processed whatever its generation.
     Recovery(Box<Inquiry>),
-    /// The addressee, which leaves, is no voter and is made none any more: it need not wait.
-    Released,
+    /// The voters no longer have to change before the addressee carries out this intent. Sent by
+    /// the leader, and repeated with each heartbeat.
+    Cleared(Intent),
     /// Whether the sender may be stopped now. For the leader.
     AskToStop,
     /// It may, for 15 s.
@@ -334,6 +333,30 @@ pub struct CommandSchema {
     pub filled: Vec<(u32, u32, u32)>,
 }
 
+/// The lifecycle phase of a member, which the leader considers when it selects the voters.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub enum Intent {
+    /// The member waits to become ready for the first time.
+    Starting,
+    /// The member does not wait for the leader.
+    #[default]
+    Running,
+    /// The member is durable and is shutting down. It may return with its log.
+    Stopping,
+    /// The member leaves the group permanently.
+    Leaving,
+}
+
+impl Intent {
+    /// Returns whether the member keeps running.
+    #[must_use]
+    pub const fn stays(self) -> bool {
+        matches!(self, Self::Starting | Self::Running)
+    }
+}
+
 /// Who a member is and where it stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
@@ -343,6 +366,8 @@ pub struct Hello {
     pub patience: Duration,
     /// How eagerly it leads.
     pub preference: LeadershipPreference,
+    /// Whether the sender is starting, running or stopping.
+    pub intent: Intent,
     /// Numbers what the sender says of itself: greater whenever it has become something else.
     pub ping: u64,
     /// The greatest such number that the sender has heard from this incarnation of the addressee. So an answer

@@ -21,7 +21,8 @@ mod weight;
 pub use certificate::{Certificate, Kept, Offer, Stretch};
 pub(crate) use config::TIME_MAX;
 pub use config::{Config, ConfigError, LeadershipPreference, StorageClass, VOTERS_MAX};
-pub use configuration::Configuration;
+pub(crate) use configuration::is_majority;
+pub use configuration::{Configuration, VoterChange};
 pub use creation::{Claim, Creation, Registration, Unconfirmed};
 pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{
@@ -29,12 +30,12 @@ pub use entry::{
     SessionId,
 };
 pub use io::{
-    CallId, Discarded, Event, Input, Outcome, Output, ReadError, ReadId, Recovery, Rejection,
-    StopReason, WriteId,
+    CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
+    Rejection, StopReason, WriteId,
 };
 pub use messages::{
-    Append, AppendOutcome, AppendReply, CommandSchema, Envelope, Hello, Inquiry, Merge, Message,
-    RecoveryPromise, Relay, Vote, VoteRequest,
+    Append, AppendOutcome, AppendReply, CommandSchema, Envelope, Hello, Inquiry, Intent, Merge,
+    Message, RecoveryPromise, Relay, Vote, VoteRequest,
 };
 pub use outputs::{Outputs, OutputsBuilder};
 pub(crate) use remains::NAMED_MAX;

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::configuration::VoterChange;
 use super::types::{Generation, Member, Position};
 use super::weight::Seal;
 
@@ -48,6 +49,8 @@ pub struct Part {
     pub has_floor: bool,
     /// The voters, by the last configuration in its log.
     pub voters: Vec<Member>,
+    /// The change in progress, if that configuration is joint.
+    pub change: VoterChange,
     /// All that vote by the configuration that it knows to be committed, or by one after it.
     pub named: Vec<Member>,
     /// It leads only where nobody else can, or is about to leave.
@@ -58,7 +61,10 @@ impl Remains {
     /// Whether it is of a size that can be handled; asked of all that comes from elsewhere.
     pub(crate) fn is_sound(&self) -> bool {
         let part = self.part.as_ref();
-        let named = part.map_or(0, |part| part.named.len().max(part.voters.len()));
+        let named = part.map_or(0, |part| {
+            let voters = part.voters.len().max(part.change.largest_set());
+            part.named.len().max(voters)
+        });
         let listed = [&self.knows, &self.rolled_back, &self.departed];
         let listed = listed.map(Vec::len).into_iter().max().unwrap_or(0);
         listed <= NAMED_MAX && named <= NAMED_MAX

@@ -42,7 +42,7 @@ impl Group {
     fn is_candidate(&self) -> bool {
         matches!(self.stage, Stage::Forming)
             && !self.raft.is_observer()
-            && self.leaving.is_none()
+            && self.raft.intent().stays()
             && !self.regaining.is_busy()
             && !self.meets_another()
     }

@@ -13,8 +13,8 @@ use smalti_base::time::Duration;
 
 use super::state::Group;
 use crate::{
-    Envelope, Generation, Hello, Index, Inquiry, LeadershipPreference, Message, Remains, Run, Runs,
-    StorageClass, Terms,
+    Envelope, Generation, Hello, Index, Inquiry, Intent, LeadershipPreference, Message, Remains,
+    Run, Runs, StorageClass, Terms,
 };
 
 /// A node that has left its group, and keeps nothing of it.
@@ -103,6 +103,7 @@ impl Former {
             patience: self.patience,
             // It is to be made no voter.
             preference: LeadershipPreference::Observer,
+            intent: Intent::Leaving,
             ping: 1,
             pong: heard.ping,
             awaits_answer: false,

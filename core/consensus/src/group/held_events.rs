@@ -24,9 +24,11 @@ impl HeldEvents {
             | Event::Discarded(_)
             | Event::Recovered(_) => latest,
             // These describe the current generation, so they must not overtake its announcement.
-            Event::Leader(..) | Event::Restored(_) | Event::Voting(_) | Event::Stalled(_) => {
-                WriteId::default()
-            }
+            Event::Leader(..)
+            | Event::Restored(_)
+            | Event::Voting(_)
+            | Event::LeaveRefused(_)
+            | Event::Stalled(_) => WriteId::default(),
             Event::Committed(_) | Event::Differs(..) | Event::Diverged(..) => return Some(event),
         };
         self.0.push_back((write, event));

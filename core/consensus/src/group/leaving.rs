@@ -1,29 +1,77 @@
-//! Leaving the group for good, without taking its quorum along.
+//! Starts, shuts down and removes a member without endangering the quorum or the data.
 //!
-//! A voter that leaves waits until another member has taken its place and the others have committed that. Its last message is a
-//! farewell: it says that nothing of this incarnation follows, so that nobody has to wait for it.
+//! The member announces its [`Intent`] in its hello, and waits until the leader has changed the
+//! voters and cleared it. A member that never returns sends a farewell as its last message, so that
+//! no other member waits for its vote.
 
+use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use super::state::{Group, Leaving, Stage};
+use super::state::{Group, Stage};
 use crate::raft::Peer;
-use crate::{LeadershipPreference, Member, Message, StopReason};
+use crate::{
+    Event, Index, Intent, LeadershipPreference, LeaveRefusal, Member, Message, StopReason,
+    StorageClass,
+};
+
+/// The pending requests to end a member.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Departure {
+    /// The deadline of a request to leave. The request is refused at the deadline.
+    leave_by: Option<Instant>,
+    /// The deadline of a shutdown. The member stops at the deadline.
+    stop_by: Option<Instant>,
+    /// The member has left, and never returns.
+    pub(super) is_complete: bool,
+}
+
+impl Departure {
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        let deadlines = [self.leave_by, self.stop_by].into_iter().flatten();
+        deadlines.min().filter(|at| *at < Instant::FAR_FUTURE)
+    }
+}
 
 impl Group {
-    /// Leaves the group for good.
-    pub(super) fn leave(&mut self, now: Instant) {
-        if self.leaving.is_none() {
-            self.leaving = Some(Leaving {
-                again_at: now,
-                asked: None,
-                is_released: false,
-            });
-            // Nobody is to promote it again.
+    /// Begins to leave the group permanently. A repeated request does not extend the deadline.
+    pub(super) fn leave(&mut self, now: Instant, deadline: Instant) {
+        self.departure.leave_by.get_or_insert(deadline);
+        self.announce_intent(now);
+        self.await_answer(now);
+    }
+
+    /// Begins to shut down. A repeated request does not extend the deadline.
+    pub(super) fn shut_down(&mut self, now: Instant, deadline: Instant) {
+        self.departure.stop_by.get_or_insert(deadline);
+        self.announce_intent(now);
+        self.await_answer(now);
+    }
+
+    /// Ends the start once the leader has cleared this member. If a node reported that it is ready
+    /// before it votes, an orchestrator could stop another voter and the group would lose its quorum.
+    pub(super) fn go_on_starting(&mut self, now: Instant) {
+        if self.is_starting {
+            let is_cleared = self.raft.intent() == Intent::Starting && self.raft.is_cleared();
+            self.is_starting = !is_cleared && !self.raft.is_observer();
+            self.announce_intent(now);
+        }
+    }
+
+    /// Notifies all peers if the intent has changed.
+    fn announce_intent(&mut self, now: Instant) {
+        let intent = match (self.departure.leave_by, self.departure.stop_by) {
+            (None, None) if self.is_starting => Intent::Starting,
+            (None, None) => Intent::Running,
+            (None, Some(_)) if self.is_durable() => Intent::Stopping,
+            // An in-memory member restarts as another member, so its shutdown is permanent.
+            _ => Intent::Leaving,
+        };
+        if self.raft.set_intent(intent) {
             self.introduce_anew(now);
         }
     }
 
-    /// Ends at once, whether or not others can go on without it.
+    /// Ends the member permanently and immediately, even if the group needs it.
     pub(super) fn depart(&mut self) {
         if matches!(self.stage, Stage::Member) {
             let members: Vec<Member> = self.members().map(|(member, _)| member).collect();
@@ -31,80 +79,96 @@ impl Group {
                 self.send_durably(member.peer, Message::Farewell);
             }
         }
+        self.departure.is_complete = true;
         self.stop(StopReason::Left);
     }
 
-    /// The leader makes no voter of this member any more.
-    pub(super) fn on_released(&mut self, from: Member) {
-        if let Some(leaving) = &mut self.leaving {
-            leaving.is_released |= self.raft.leader() == Some(from);
-        }
-    }
-
-    /// Whether a voter that votes alone may be making a voter of this member just now. It needs one of the two that it
-    /// makes voters of: were both gone before they hear of it, it would wait for them for ever.
-    fn may_be_needed(&self, now: Instant, is_released: bool) -> bool {
-        let is_alone = self.raft.configuration().voters.len() == 1;
-        is_alone && !self.raft.is_observer() && !is_released && self.raft.hears_leader(now)
-    }
-
-    /// Whether a member is there that this voter can hand over to, or that still lacks something that only this one may have.
-    fn is_needed_by_others(&self) -> bool {
-        let last = self.raft.last().index;
-        let leading = self.raft.leading();
-        let lacks_entries = |member: &Member| {
-            let progress = leading.and_then(|leading| leading.progress.get(member));
-            progress.is_some_and(|progress| progress.matched < last)
-        };
-        let lacks_something = self.members().any(|(member, _)| lacks_entries(&member));
-        // Those that look for the group join it in a moment.
-        let can_vote = |peer: &Peer| {
-            let is_here = peer.generation.is_none() || peer.generation == self.raft.generation();
-            is_here && peer.may_write && peer.preference != LeadershipPreference::Observer
-        };
-        lacks_something || self.ctx.peers.values().any(can_vote)
-    }
-
-    /// Goes on with leaving for good.
+    /// Completes or refuses the pending requests, if their outcome is decided.
     pub(super) fn go_on_leaving(&mut self, now: Instant) {
-        let Some(mut leaving) = self.leaving else {
-            return;
-        };
-        let is_voter = self.raft.is_voter();
-        let is_settled = self.raft.log().configured_at() <= self.raft.commit();
-        let is_last = is_voter && self.raft.configuration().voters.len() == 1;
-        // A voter that is none any more was removed because it leaves.
-        leaving.is_released |= is_voter;
-        let is_free = !is_voter && is_settled && !self.may_be_needed(now, leaving.is_released);
-        if self.raft.generation().is_none() || is_free || (is_last && !self.is_needed_by_others()) {
-            self.depart();
+        if self.is_stopped() || self.raft.intent().stays() {
             return;
         }
-        let leader = self.raft.leader().map(|leader| (leader, self.raft.term()));
-        // Another leader has not been told yet, nor has the same one in another term.
-        let is_told = leaving.asked == leader;
-        if now >= leaving.again_at || !is_told {
-            leaving.again_at = now + self.config.heartbeat_interval;
-            leaving.asked = leader;
-            self.ask_to_leave(now);
+        if self.raft.intent() == Intent::Leaving && self.may_leave() {
+            return self.depart();
         }
-        self.leaving = Some(leaving);
+        if let Some(deadline) = self.departure.leave_by {
+            let is_sole_voter = self.raft.is_voter() && self.raft.configuration().voters.len() == 1;
+            let is_last_copy = is_sole_voter && self.is_durable();
+            if now >= deadline || (is_last_copy && !self.has_heir()) {
+                self.departure.leave_by = None;
+                self.event(Event::LeaveRefused(match is_last_copy {
+                    true => LeaveRefusal::LastCopy,
+                    false => LeaveRefusal::NoQuorum,
+                }));
+                self.announce_intent(now);
+            }
+        }
+        match self.departure.stop_by {
+            Some(deadline) if !self.is_durable() && now >= deadline => self.depart(),
+            Some(deadline) if self.is_durable() && (now >= deadline || self.may_shut_down()) => {
+                self.stop(StopReason::ShutDown);
+            }
+            _ => {}
+        }
     }
 
-    fn ask_to_leave(&mut self, now: Instant) {
-        match self.raft.leader() {
-            _ if self.raft.leading().is_some() => {
-                self.raft.leave_as_leader();
-                // Where one is dead and the others could not go on, this leader removes it first: the next one would have to miss it anew.
-                if self.raft.others_keep_up(now) {
-                    self.raft.transfer(&mut self.ctx, now);
-                }
-            }
-            Some(leader) => {
-                self.await_answer(now);
-                self.send_to(leader, Message::Leave);
-            }
-            None => {}
+    /// Returns whether this member can end permanently without harming the group.
+    fn may_leave(&self) -> bool {
+        let raft = &self.raft;
+        let has_no_vote = !raft.is_voter() && raft.is_stable();
+        // A learner also waits for the leader, which may have appended its promotion.
+        if raft.generation().is_none() || (has_no_vote && raft.is_cleared()) {
+            return true;
         }
+        // Only a leader can confirm that other members store the data.
+        let has_data = raft.last().index > Index::ZERO;
+        if self.is_durable() && has_data && !mutant!(self.config, LastCopyDeleted) {
+            return false;
+        }
+        match raft.leading() {
+            // Observers can restore the state, so they must first receive the whole log.
+            Some(leading) => {
+                let has_log = |(member, peer): (Member, &Peer)| {
+                    let progress = leading.progress.get(&member);
+                    !peer.intent.stays()
+                        || progress.is_none_or(|it| it.matched >= raft.last().index)
+                };
+                !self.has_heir() && self.members().all(has_log)
+            }
+            None => !self.has_leader() && (has_no_vote || !self.has_heir()),
+        }
+    }
+
+    /// Returns whether a durable member has no reason to delay its shutdown.
+    fn may_shut_down(&self) -> bool {
+        let raft = &self.raft;
+        let is_present = |voter: &Member| *voter == raft.me() || self.ctx.is_connected(voter);
+        let has_quorum = raft.configuration().is_quorum(is_present);
+        // A follower waits for its leader. Any other voter waits only if a successor can be elected.
+        let waits = match raft.leading() {
+            None if self.has_leader() => true,
+            None if !raft.is_voter() => false,
+            _ => has_quorum && self.has_heir(),
+        };
+        !waits || (raft.is_cleared() && raft.intent() == Intent::Stopping)
+    }
+
+    fn has_leader(&self) -> bool {
+        self.raft.reachable_leader(&self.ctx).is_some()
+    }
+
+    /// Returns whether a connected peer keeps running and could take over this member's vote.
+    fn has_heir(&self) -> bool {
+        self.ctx.peers.values().any(|peer| {
+            // A peer without a generation is about to join this one.
+            (peer.generation.is_none() || peer.generation == self.raft.generation())
+                && peer.may_write
+                && peer.preference != LeadershipPreference::Observer
+                && peer.intent.stays()
+        })
+    }
+
+    fn is_durable(&self) -> bool {
+        self.config.storage == StorageClass::Durable
     }
 }

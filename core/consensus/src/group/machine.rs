@@ -26,7 +26,6 @@ use super::held_events::HeldEvents;
 use super::readiness::Readiness;
 use super::reads::{Asker, Asking};
 use super::schemas::Schemas;
-use super::shutdown::{Cause, Shutdown};
 use super::state::Group;
 use super::terms::Own;
 use crate::keys::WriteKey;
@@ -66,7 +65,6 @@ pub struct GroupMachine<S: StateMachine> {
     digests: StateDigests,
     readiness: Option<Readiness>,
     held_events: Option<HeldEvents>,
-    shutdown: Option<Shutdown>,
     /// The state before any command, from a restart until the member is first ready.
     initial_state: Option<Vec<Bytes>>,
     is_deleted: bool,
@@ -153,7 +151,6 @@ impl<S: StateMachine> GroupMachine<S> {
             digests: StateDigests::default(),
             readiness: None,
             held_events: None,
-            shutdown: None,
             initial_state,
             is_deleted: false,
             group,
@@ -308,8 +305,7 @@ impl<S: StateMachine> GroupMachine<S> {
             self.hand_over_reads(now);
             let last = self.group.raft.last();
             self.group.go_on_stopping(now);
-            self.group.go_on_leaving(now);
-            self.group.raft.let_leavers_go(&mut self.group.ctx, now);
+            self.group.raft.review_voters(&mut self.group.ctx, now);
             if self.group.is_stopped() {
                 self.end_all();
                 return;
@@ -319,6 +315,7 @@ impl<S: StateMachine> GroupMachine<S> {
                 break;
             }
         }
+        self.group.go_on_starting(now);
         self.group.introduce(now);
         self.group.update_claim();
         self.certify(now);
@@ -337,7 +334,7 @@ impl<S: StateMachine> GroupMachine<S> {
         if self.initial_state.is_some() && self.is_ready() {
             self.initial_state = None;
         }
-        self.finish_shutdown(now);
+        self.group.go_on_leaving(now);
         if self.group.is_stopped() {
             self.end_all();
         }
@@ -362,7 +359,7 @@ impl<S: StateMachine> GroupMachine<S> {
     fn may_sleep(&self, now: Instant) -> bool {
         self.group.takes_commands(now)
             && self.replica.applied().index == self.group.raft.commit()
-            && self.group.leaving.is_none()
+            && self.group.raft.intent().stays()
     }
 
     fn apply(&mut self, now: Instant) {
@@ -410,9 +407,15 @@ impl<S: StateMachine> GroupMachine<S> {
             return;
         }
         let reachable = self.group.raft.reachable_leader(&self.group.ctx);
-        if reachable == Some(self.group.raft.me())
-            && (!self.group.takes_commands(now) || self.is_full())
-        {
+        let must_wait = match reachable {
+            Some(leader) if leader == self.group.raft.me() => {
+                !self.group.takes_commands(now) || self.is_full()
+            }
+            // The leader would reject the request, and the retry would take a forward timeout.
+            Some(_) => !self.replica.standing().is_confirmed(),
+            None => false,
+        };
+        if must_wait {
             self.client.put_off(now);
             return;
         }
@@ -682,11 +685,11 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::TransferLeadership => self.group.raft.transfer(&mut self.group.ctx, now),
             Input::Remove(peer) => {
                 let (raft, ctx) = (&mut self.group.raft, &self.group.ctx);
-                raft.remove_silent(ctx, now, peer);
+                raft.remove_failed(ctx, now, peer);
             }
-            Input::Leave => self.group.leave(now),
-            Input::LeaveBy(deadline) => self.begin_shutdown(now, Cause::Leave, deadline),
-            Input::ShutDownBy(deadline) => self.begin_shutdown(now, Cause::ShutDown, deadline),
+            Input::Leave => self.group.leave(now, Instant::FAR_FUTURE),
+            Input::LeaveBy(deadline) => self.group.leave(now, deadline),
+            Input::ShutDownBy(deadline) => self.group.shut_down(now, deadline),
             Input::Depart => self.group.depart(),
             Input::AskToStop => self.group.ask_to_stop(now),
             Input::Recover => {
@@ -724,7 +727,6 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
         let own = [
             (self.client.poll_timeout(), "calls"),
             (self.asking.poll_timeout(), "reads"),
-            (self.shutdown.map(|it| it.deadline), "departure"),
             (self.shelf.poll_timeout(), "snapshot shelf"),
             (
                 self.catch_up.as_ref().and_then(CatchUp::poll_timeout),

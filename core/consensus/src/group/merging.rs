@@ -218,15 +218,14 @@ impl Group {
             return true;
         }
         let configuration = self.raft.configuration();
-        let has_left = |voter: &&Member| {
+        let has_left = |voter: &Member| {
             let contact = self.contacts.get(&voter.peer);
             let left_by = contact.and_then(|it| it.left_by);
             left_by.is_some_and(|by| {
                 by.generation() == seal.generation() && by.at.index <= seal.at.index
             })
         };
-        let left = configuration.voters.iter().filter(has_left).count();
-        configuration.voters.len() - left < configuration.majority()
+        !configuration.is_quorum(|voter| !has_left(voter))
     }
 
     /// For a deliberate bug: the seal that the log comes to if all of it is committed.

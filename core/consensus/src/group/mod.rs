@@ -39,7 +39,6 @@ mod recovery;
 mod regaining;
 mod relay;
 mod schemas;
-mod shutdown;
 mod state;
 mod stopping;
 mod survey;

@@ -6,7 +6,7 @@ use smalti_base::time::Instant;
 
 use super::state::{Contact, Group};
 use crate::raft::Peer;
-use crate::{Envelope, Generation, Hello, LeadershipPreference, Member, Message, Run, TIME_MAX};
+use crate::{Envelope, Generation, Hello, Member, Message, Run, TIME_MAX};
 
 /// A hello that has come, with what all that looks at it has to know.
 struct Heard<'a> {
@@ -135,11 +135,8 @@ impl Group {
         let hello = Hello {
             terms: self.terms(),
             patience: self.config.patience(),
-            preference: if self.leaving.is_some() {
-                LeadershipPreference::Observer
-            } else {
-                raft.preference()
-            },
+            preference: raft.preference(),
+            intent: raft.intent(),
             ping: self.ping,
             pong: contact.ping,
             awaits_answer: !contact.has_heard(self.ping),
@@ -331,6 +328,7 @@ impl Group {
         };
         peer.generation = heard.generation;
         peer.preference = hello.preference;
+        peer.intent = hello.intent;
         peer.patience = hello.patience.min(TIME_MAX);
         peer.knows = hello.terms.knows;
 

@@ -32,9 +32,8 @@ impl Group {
 
     fn stall_patience(&self) -> Duration {
         let configuration = self.raft.configuration();
-        let has_departed = |voter: &&Member| self.ctx.departed.contains(voter);
-        let departed = configuration.voters.iter().filter(has_departed).count();
-        if departed > 0 && configuration.voters.len() - departed < configuration.majority() {
+        let remains = |voter: &Member| !self.ctx.departed.contains(voter);
+        if !configuration.voters.iter().all(remains) && !configuration.is_quorum(remains) {
             // Nobody can ever be elected.
             return Duration::ZERO;
         }
@@ -411,8 +410,9 @@ impl Group {
             },
             has_floor: floor.index <= self.raft.commit() || self.raft.log().has(floor),
             voters: self.raft.configuration().voters.iter().copied().collect(),
+            change: self.raft.configuration().change.clone(),
             named: named.into_iter().collect(),
-            is_observer: self.raft.is_observer() || self.leaving.is_some(),
+            is_observer: self.raft.is_observer() || !self.raft.intent().stays(),
         }
     }
 

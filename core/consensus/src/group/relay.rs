@@ -41,7 +41,9 @@ const fn is_passed_on(message: &Message) -> bool {
         // that was acknowledged before the question, however late it comes.
         Message::ReadIndex { .. } | Message::ReadIndexReply { .. } => true,
         // True of an incarnation for good.
-        Message::Leave | Message::Released | Message::Farewell => true,
+        Message::Farewell => true,
+        // It names the intent that it answers, and is repeated with each heartbeat.
+        Message::Cleared(_) => true,
         // It is asked for again and again, and of no use for long.
         Message::AskToStop | Message::MayStop => true,
         // A leader reaches a majority itself: one that reached it by others would lose it with each of them.

@@ -9,6 +9,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::certificates::Certificates;
 use super::creating::Creating;
+use super::leaving::Departure;
 use super::regaining::Regaining;
 use super::stopping::Stopping;
 use super::survey::Answer;
@@ -19,7 +20,7 @@ use crate::replica::Standing;
 use crate::{
     Claim, Config, Difference, Event, Generation, Identity, Index, Member, Message, Output,
     Payload, Position, Recovered, RecoveryPromise, Role, Rules, Run, Seal, Stalled, StopReason,
-    StorageClass, Term, Weight,
+    StorageClass, Weight,
 };
 
 /// A node in its group. Its rules lie in the files of this folder, by subject.
@@ -58,7 +59,9 @@ pub(crate) struct Group {
     pub(super) regaining: Regaining,
     /// What a member that may only read can prove.
     pub(super) certificates: Certificates,
-    pub(super) leaving: Option<Leaving>,
+    pub(super) departure: Departure,
+    /// The member waits for the leader before it first becomes ready.
+    pub(super) is_starting: bool,
     pub(super) stopping: Stopping,
     /// It was a voter when that was last looked at.
     pub(super) was_voter: bool,
@@ -262,17 +265,6 @@ impl Recovering {
     }
 }
 
-/// The state of a node that leaves its group for good.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Leaving {
-    /// When it asks for that again.
-    pub(super) again_at: Instant,
-    /// The leader that it has asked, and its term.
-    pub(super) asked: Option<(Member, Term)>,
-    /// The leader has said that it makes no voter of it any more.
-    pub(super) is_released: bool,
-}
-
 impl Group {
     pub(super) fn new(
         now: Instant,
@@ -321,7 +313,8 @@ impl Group {
             write_key: None,
             regaining: Regaining::default(),
             certificates: Certificates::default(),
-            leaving: None,
+            departure: Departure::default(),
+            is_starting: false,
             stopping: Stopping::default(),
             was_voter: false,
             checked_commit: Cell::default(),
@@ -430,10 +423,9 @@ impl Group {
     /// All that is due at some time, and why.
     pub(super) fn timeouts(&self) -> impl Iterator<Item = (Instant, &'static str)> {
         let hello = self.contacts.values().map(|contact| contact.hello_at).min();
-        let leaving = self.leaving.filter(|_| self.raft.generation().is_some());
         let all = [
             (hello.filter(|at| *at < Instant::FAR_FUTURE), "hello"),
-            (leaving.map(|leaving| leaving.again_at), "leaving"),
+            (self.departure.due_at(), "departure"),
             (self.recovery_due_at(), "recovering"),
             (self.regaining.due_at(), "regaining"),
             (self.stopping_due_at(), "stopping"),

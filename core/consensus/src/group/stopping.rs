@@ -152,7 +152,7 @@ impl Group {
         // After a sleep it is not known yet whether the groups of the others live, and not only their nodes.
         let has_answered = |round| !leading.is_asleep && round >= leading.awake_in;
         let is_settled = self.raft.has_committed_in_term()
-            && self.raft.log().configured_at() <= self.raft.commit()
+            && self.raft.is_stable()
             && now.since(leading.since) >= timeout
             && self.standing.is_open();
         let keeps_up = |member: &Member| {

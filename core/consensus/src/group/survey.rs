@@ -218,14 +218,13 @@ fn could_win(
     let Some(own) = parts.get(candidate) else {
         return false;
     };
-    let would_vote = |voter: &&Member| {
+    let would_vote = |voter: &Member| {
         let part = parts.get(voter);
         // Those who know that it was rolled back do not count its vote, nor vote for it. Others may; but to wait for them could
         // be to wait for ever.
         part.is_some_and(|part| part.last <= own.last) && !rolled_back.contains(voter)
     };
-    let votes = own.voters.iter().filter(would_vote).count();
-    votes > own.voters.len() / 2 && !rolled_back.contains(candidate)
+    own.change.is_quorum(own.voters.iter(), would_vote) && !rolled_back.contains(candidate)
 }
 
 #[cfg(test)]
@@ -233,7 +232,7 @@ mod tests {
     use smalti_base::id::{Digest, Incarnation};
 
     use super::*;
-    use crate::{Index, Term};
+    use crate::{Index, Term, VoterChange};
 
     const OF: u8 = 7;
 
@@ -269,6 +268,7 @@ mod tests {
                 commit,
                 has_floor: true,
                 voters: first(voters),
+                change: VoterChange::default(),
                 named: first(voters),
                 is_observer: false,
             }),
@@ -476,6 +476,19 @@ mod tests {
             judge(&nothing(), at(5, 1), &[(member(2, 1), OF, hears)]),
             Finding::GoesOn
         );
+    }
+
+    #[test]
+    fn a_joint_configuration_continues_only_with_both_majorities() {
+        // Voters 1, 2 and 3 are being replaced by 1, 4 and 5.
+        let mut joint = part(at(6, 1), at(5, 1), &[1, 2, 3, 4, 5]);
+        let change = &mut joint.part.as_mut().unwrap().change;
+        change.outgoing.extend(first(&[2, 3]));
+        change.incoming.extend(first(&[4, 5]));
+        for (others, goes_on) in [([2, 3], false), ([4, 5], false), ([2, 4], true)] {
+            let others = others.map(|peer| (member(peer, 1), OF, joint.clone()));
+            assert_eq!(judge(&joint, at(5, 1), &others) == Finding::GoesOn, goes_on);
+        }
     }
 
     #[test]

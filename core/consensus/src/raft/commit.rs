@@ -20,7 +20,7 @@ impl Raft {
         };
         leading.backlog.settled(commit.min(own));
         let index = self.reached_by_quorum(ctx);
-        if index <= commit || !self.is_durable_alone(ctx) || !self.is_of_term(index) {
+        if index <= commit || !self.is_of_term(index) {
             if let State::Leader(leading) = &mut self.state {
                 leading.held = None;
             }
@@ -43,24 +43,17 @@ impl Raft {
             return Index::ZERO;
         };
         let own = ctx.disk.durable_last();
-        let configuration = self.configuration();
+        let configuration = &self.counted(mutant!(self.config, JointCommitByNewVoters));
         if mutant!(self.config, LearnerCounted) {
             return reached_by_anybody(leading, configuration, own);
         }
-        Index(configuration.reached_by_majority(|voter| {
+        Index(configuration.reached_by_quorum(|voter| {
             if *voter == self.me {
                 return own.0;
             }
             let progress = leading.progress.get(voter);
             progress.map_or(0, |it| if it.is_suspect { 0 } else { it.matched.0 })
         }))
-    }
-
-    /// Whether the leader has on its disk what nobody else could replace: two that have just become voters could be a
-    /// majority without the one who voted alone, and who may still forget them. It would then lead without what they
-    /// were counted for.
-    fn is_durable_alone(&self, ctx: &Context) -> bool {
-        ctx.disk.is_durable(self.silent_until) || mutant!(self.config, ThreeFromOneCounted)
     }
 
     /// An entry of an earlier term may be on a majority and still be overwritten (Ongaro and Ousterhout 2014, figure 8):
@@ -135,6 +128,6 @@ fn reached_by_anybody(leading: &Leading, configuration: &Configuration, own: Ind
     let mut all: Vec<Index> = leading.progress.values().map(|it| it.matched).collect();
     all.push(own);
     all.sort_unstable();
-    let majority = configuration.majority().min(all.len());
+    let majority = (configuration.voters.len() / 2 + 1).min(all.len());
     all[all.len() - majority]
 }

@@ -8,7 +8,7 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 
 use super::disk::Disk;
-use crate::{Event, Generation, Index, LeadershipPreference, Member, Output, Run};
+use crate::{Event, Generation, Index, Intent, LeadershipPreference, Member, Output, Run};
 
 /// Whether the node of a peer is heard, whatever it says in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +29,7 @@ pub(crate) struct Peer {
     pub(crate) run: Run,
     pub(crate) generation: Option<Generation>,
     pub(crate) preference: LeadershipPreference,
+    pub(crate) intent: Intent,
     /// Whether it may write. Nothing rests on what a peer says that may not.
     pub(crate) may_write: bool,
     pub(crate) commit: Index,
@@ -47,6 +48,7 @@ impl Peer {
             run: Run::default(),
             generation: None,
             preference: LeadershipPreference::Normal,
+            intent: Intent::Running,
             may_write,
             commit: Index::ZERO,
             patience: Duration::ZERO,
@@ -108,8 +110,13 @@ impl Context {
 
     /// Whether there is a connection with this incarnation of the peer.
     pub(crate) fn is_connected(&self, member: &Member) -> bool {
+        self.peer(member).is_some()
+    }
+
+    /// Returns the connected peer, if it runs the incarnation of `member`.
+    pub(crate) fn peer(&self, member: &Member) -> Option<&Peer> {
         let peer = self.peers.get(&member.peer);
-        peer.is_some_and(|peer| peer.incarnation == Some(member.incarnation))
+        peer.filter(|peer| peer.incarnation == Some(member.incarnation))
     }
 
     /// The connected members of `generation`.

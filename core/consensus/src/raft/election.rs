@@ -257,10 +257,9 @@ impl Raft {
         let (State::PreCandidate(ballot) | State::Candidate(ballot)) = &self.state else {
             return;
         };
-        let configuration = self.configuration();
+        let configuration = self.counted(mutant!(self.config, JointElectionByNewVoters));
         // Sets of two incarnations of one peer are sets of two members: a vote counts for the incarnation that gave it.
-        let votes = configuration.voters.intersection(&ballot.granted).count();
-        if votes < configuration.majority() {
+        if !configuration.is_quorum(|voter| ballot.granted.contains(voter)) {
             return;
         }
         match &self.state {

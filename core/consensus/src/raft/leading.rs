@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use smalti_base::time::Instant;
 
 use super::progress::Progress;
-use crate::{Index, Member, Run, Runs, Term};
+use crate::{Index, Intent, Member, Run, Runs, Term};
 
 /// A handover of leadership.
 #[derive(Clone, Copy, Debug)]
@@ -103,12 +103,14 @@ pub(crate) struct Leading {
     pub(crate) since: Instant,
     /// What is not committed, or not durable, of what it has appended.
     pub(crate) backlog: Backlog,
-    /// Voters that leave and of which another one has taken the place.
-    pub(crate) replaced: BTreeSet<Member>,
-    /// The voters that asked to vote no longer.
-    pub(crate) leavers: BTreeSet<Member>,
-    /// Those of the leavers that have not asked themselves: an operator has taken them for gone.
-    pub(crate) taken_for_gone: BTreeSet<Member>,
+    /// The voters must be reviewed in this turn.
+    pub(crate) is_review_due: bool,
+    /// The target voters that the leader is about to propose, and the round that confirms them.
+    pub(crate) proposal: Option<(BTreeSet<Member>, u64)>,
+    /// The members that were cleared since the last heartbeat.
+    pub(crate) notified: BTreeSet<(Member, Intent)>,
+    /// The failed voters that an operator wants to remove.
+    pub(crate) removed: BTreeSet<Member>,
     pub(crate) term: Term,
 }
 
@@ -131,11 +133,18 @@ impl Leading {
             held: None,
             since: now,
             backlog: Backlog::default(),
-            replaced: BTreeSet::new(),
-            leavers: BTreeSet::new(),
-            taken_for_gone: BTreeSet::new(),
+            is_review_due: true,
+            proposal: None,
+            notified: BTreeSet::new(),
+            removed: BTreeSet::new(),
             term,
         }
+    }
+
+    /// Starts a round of appends in this turn, and returns its number.
+    pub(crate) const fn next_round(&mut self) -> u64 {
+        self.is_round_due = true;
+        self.round + 1
     }
 
     /// A member of our generation has said who it is; our log ends at `last`. `recovered`: how far its
@@ -171,6 +180,7 @@ impl Leading {
             progress.reconnected(last);
         }
         progress.heard_at = now;
+        self.is_review_due = true;
         is_certain
     }
 
@@ -180,6 +190,7 @@ impl Leading {
             progress.reconnected(last);
             progress.kept_up_since = None;
         }
+        self.is_review_due = true;
     }
 
     /// The store of a member was rolled back.

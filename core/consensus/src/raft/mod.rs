@@ -15,10 +15,10 @@
 //! | 7 | dropping the log below a snapshot | `install`, `compact_through` | `storage/the_log_is_dropped_only_below_a_durable_snapshot` |
 //! | 8 | a new leader first commits an entry of its own | `lead`, `has_committed_in_term` | `reads/a_fresh_leader_answers_no_read_before_it_knows_what_is_committed` |
 //! | T 3.10 | handing over leadership | `transfer`, `on_timeout_now` | `election/leadership_transfer` |
-//! | T 4.1 | changing one voter at a time | `may_change`, `propose` | `membership/one_change_at_a_time` |
-//! | T 4.2.1 | learners catch up before they vote | `ready_learners` | `membership/an_even_set_is_completed_by_one` |
+//! | T 4.2.1 | learners catch up before they vote | `contenders`, `target` | `membership/three_become_five` |
+//! | T 4.3 | joint consensus | `change_voters` | `membership/a_joint_configuration_needs_both_majorities` |
 //! | T 4.2.3 | a live leader is not disturbed | `hears_leader` | `election/a_live_leader_is_kept` |
-//! | T 6.2 | a leader that is cut off steps down | `hears_majority` | `reads/a_leader_that_is_cut_off_answers_no_read` |
+//! | T 6.2 | a leader that is cut off steps down | `quorum_missed_at` | `reads/a_leader_that_is_cut_off_answers_no_read` |
 //! | T 6.4 | reads without entries of the log | `read_index`, `confirm_reads` | `reads/at_the_leader_and_at_a_follower` |
 //! | T 9.6 | asking before standing | `ask_whether_elected` | `election/a_vote_request_is_refused_while_the_leader_lives` |
 //! | T 10.2.1 | the leader's disk writes beside the others' | `reached_by_quorum` | `storage/the_leader_counts_itself_once_its_own_write_is_durable` |
@@ -47,6 +47,7 @@ mod rolled_back;
 mod saving;
 mod sleeping;
 mod state;
+mod target;
 #[cfg(test)]
 mod test_samples;
 mod transfer;

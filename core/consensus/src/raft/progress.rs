@@ -43,6 +43,8 @@ pub(crate) struct Progress {
     pub(crate) kept_up_since: Option<Instant>,
     /// With fewer than three voters: it was waited for in vain, and is not waited for before this instant.
     pub(crate) skipped_until: Instant,
+    /// The first round after the member had connected and caught up, if it was starting.
+    pub(crate) joined_in: Option<u64>,
     /// The commit index it was last told.
     pub(crate) told_commit: Index,
     /// Its run, when it was last heard of.
@@ -63,6 +65,7 @@ impl Progress {
             heard_at: now,
             kept_up_since: None,
             skipped_until: Instant::ZERO,
+            joined_in: None,
             told_commit: Index::ZERO,
             run: None,
             is_suspect: false,
@@ -73,6 +76,7 @@ impl Progress {
     /// at `last`: where nothing was acknowledged, the end is where to begin to look.
     pub(crate) fn reconnected(&mut self, last: Index) {
         self.in_flight.clear();
+        self.joined_in = None;
         self.next = if self.matched > Index::ZERO {
             self.matched.next()
         } else {
@@ -86,6 +90,11 @@ impl Progress {
     pub(crate) fn rolled_back(&mut self) {
         self.is_suspect = true;
         self.matched = Index::ZERO;
+    }
+
+    /// Returns whether the member follows the log closely, and its acknowledgements count.
+    pub(crate) const fn is_caught_up(&self) -> bool {
+        self.kept_up_since.is_some() && !self.is_suspect
     }
 
     /// Whether entries may be sent now.

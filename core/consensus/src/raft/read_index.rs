@@ -63,7 +63,7 @@ impl Raft {
     /// Answers what has become certain.
     pub(crate) fn confirm_reads(&mut self, ctx: &mut Context) {
         let me = self.me;
-        let configuration = self.configuration().clone();
+        let configuration = self.counted(mutant!(self.config, JointReadByNewVoters));
         let unconfirmed = mutant!(self.config, ReadIndexWithoutConfirmation);
         // Another generation goes on where this one has ended.
         if self.has_ended && !mutant!(self.config, ReadWhileSealed) {
@@ -77,7 +77,7 @@ impl Raft {
             return;
         }
         let ours = leading.round;
-        let mut confirmed = configuration.reached_by_majority(|voter| {
+        let mut confirmed = configuration.reached_by_quorum(|voter| {
             if *voter == me {
                 return ours;
             }

@@ -160,7 +160,7 @@ impl Raft {
         };
         let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
         is_due.then(|| {
-            let missed_at = self.majority_missed_at().filter(|at| *at > now);
+            let missed_at = self.quorum_missed_at().filter(|at| *at > now);
             let next = now + ctx.jittered(interval, jitter);
             missed_at.map_or(next, |at| next.min(at))
         })
@@ -193,6 +193,8 @@ impl Raft {
             return;
         };
         progress.heard_at = now;
+        // The member may have caught up with this reply.
+        leading.is_review_due |= progress.kept_up_since.is_none();
         progress.round = progress.round.max(reply.round.min(leading.round));
         match reply.outcome {
             AppendOutcome::Matched(index) => {

@@ -14,7 +14,7 @@ use smalti_base::time::{Duration, Instant};
 use super::context::{Context, Pulse};
 use super::leading::Leading;
 use super::state::{Raft, State};
-use crate::{LeadershipPreference, Member, Message, Term};
+use crate::{Intent, LeadershipPreference, Member, Message, Term};
 
 /// A leader falls asleep once nothing has happened for so many heartbeat intervals.
 const AWAKE_FOR: u32 = 4;
@@ -108,7 +108,7 @@ impl Raft {
             now.since(leading.busy_at) >= quiet_period
                 && self.commit == self.log.last().index
                 && leading.reads.is_empty()
-                && leading.leavers.is_empty()
+                && !leading.is_review_due
                 && leading.transfer.is_none()
         })
     }
@@ -130,6 +130,7 @@ impl Raft {
             });
             let progress = member.and_then(|member| leading.progress.get(&member));
             peer.pulse == Pulse::Heard
+                && peer.intent == Intent::Running
                 && peer.generation == self.generation
                 && progress.is_some_and(|it| {
                     it.matched == last
@@ -233,6 +234,7 @@ impl Raft {
         if let Some(peer) = ctx.peers.get_mut(&id) {
             peer.pulse = Pulse::Silent;
         }
+        self.review_soon();
         if !self.follows(id) || mutant!(self.config, SilentLeaderNotMissed) {
             return;
         }

@@ -17,7 +17,7 @@ use super::leading::Leading;
 use super::log::Log;
 use crate::common::access;
 use crate::{
-    Config, Configuration, Entry, Envelope, Event, Generation, Genesis, HardState, Index,
+    Config, Configuration, Entry, Envelope, Event, Generation, Genesis, HardState, Index, Intent,
     LeadershipPreference, Manifest, Member, Message, Output, Payload, Position, Recovered, Run,
     Runs, Seal, Seals, Term, WriteId,
 };
@@ -48,6 +48,9 @@ pub(crate) struct Ballot {
 pub(crate) struct Raft {
     pub(super) config: Config,
     pub(super) preference: LeadershipPreference,
+    pub(super) intent: Intent,
+    /// A leader has confirmed that the voters no longer have to change for the intent.
+    pub(super) is_cleared: bool,
     /// Whether it may write; if not, it neither votes nor leads, whatever its log says of it.
     pub(super) may_write: bool,
     pub(super) me: Member,
@@ -83,8 +86,7 @@ pub(crate) struct Raft {
     /// Voters whose store was rolled back: they have forgotten votes and acknowledgements, so that none of theirs
     /// counts until they are demoted. Each with how often its peer had been by then.
     pub(super) rolled_back: BTreeMap<Member, u32>,
-    /// A leader says nothing and commits nothing before this write is durable: one that has formed the generation, or
-    /// a change that makes three voters of one.
+    /// The creator of a generation sends nothing before this write is durable.
     pub(super) silent_until: WriteId,
     /// Another member stands for election, needs the vote of this one, and has a log that ends earlier.
     pub(super) is_needed: bool,
@@ -151,6 +153,7 @@ impl Raft {
         };
         Self {
             may_write: self.may_write,
+            intent: self.intent,
             runs: self.runs,
             seals: self.seals,
             generation: snapshot.map(|manifest| manifest.generation),
@@ -173,6 +176,8 @@ impl Raft {
             is_awaited: false,
             config,
             preference,
+            intent: Intent::Running,
+            is_cleared: false,
             may_write: true,
             me,
             run,
@@ -220,6 +225,14 @@ impl Raft {
 
     pub(crate) const fn preference(&self) -> LeadershipPreference {
         self.preference
+    }
+
+    pub(crate) const fn intent(&self) -> Intent {
+        self.intent
+    }
+
+    pub(crate) const fn is_cleared(&self) -> bool {
+        self.is_cleared
     }
 
     pub(crate) const fn may_write(&self) -> bool {
@@ -285,6 +298,16 @@ impl Raft {
             return self.log.configuration_as_of(self.commit);
         }
         self.log.configuration()
+    }
+
+    /// Returns the configuration whose quorum decides. During a change, the old voters count too,
+    /// because they may not know of the change and could elect a leader by themselves.
+    pub(super) fn counted(&self, ignores_old_voters: bool) -> Arc<Configuration> {
+        let configuration = self.configuration();
+        if ignores_old_voters {
+            return Arc::new(configuration.completed());
+        }
+        configuration.clone()
     }
 
     pub(crate) fn is_voter(&self) -> bool {

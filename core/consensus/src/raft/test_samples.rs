@@ -74,8 +74,8 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         group: GroupId::from("test"),
         nonce: [0; 32],
         creator: me,
-        voters: vec![me],
-        expected: 0,
+        epoch: 0,
+        created_at: smalti_base::time::WallTime::default(),
         parent: None,
     };
     let mut ctx = Context {
@@ -88,7 +88,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
     };
     let who = (me.peer, LeadershipPreference::Normal);
     let mut raft = Raft::start(&mut ctx, Instant::ZERO, Config::default(), who, None);
-    raft.accept(&mut ctx, Instant::ZERO, genesis);
+    raft.create(&mut ctx, Instant::ZERO, genesis);
     assert!(raft.put(&mut ctx, entries.to_vec()), "they follow");
     (ctx, raft)
 }

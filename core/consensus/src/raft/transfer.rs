@@ -5,7 +5,7 @@ use smalti_base::time::Instant;
 use super::context::Context;
 use super::leading::Transfer;
 use super::state::{Raft, State};
-use crate::{Member, Message};
+use crate::Message;
 
 /// So many election timeouts lie between a handover that came to nothing and the next one.
 const TRANSFER_PAUSE: u32 = 2;
@@ -15,33 +15,26 @@ impl Raft {
     pub(crate) fn transfer(&mut self, ctx: &mut Context, now: Instant) {
         self.note_who_keeps_up(ctx, now);
         let until = now + self.config.election_timeout;
-        let configuration = self.configuration().clone();
-        let timeout = self.config.election_timeout;
-        let voters = configuration.voters.iter();
-        let observers: Vec<Member> = voters
-            .filter(|voter| self.is_said_to_observe(ctx, voter))
-            .copied()
-            .collect();
-        let State::Leader(leading) = &mut self.state else {
+        let Some(leading) = self.leading() else {
             return;
         };
         if leading.transfer.is_some() || now < leading.no_transfer_before {
             return;
         }
-        let able = leading.progress.iter().filter(|(member, progress)| {
-            configuration.is_voter(member)
-                && !progress.is_suspect
-                && !leading.leavers.contains(member)
-                && !observers.contains(member)
-                // It would not be told, as nothing about elections is passed on.
-                && !ctx.relayed.contains_key(&member.peer)
-                && progress.kept_up_since.is_some()
-                && now.since(progress.heard_at) < timeout
+        let able = self.configuration().new_voters().filter_map(|voter| {
+            let progress = leading.progress.get(voter)?;
+            let is_able = progress.is_caught_up()
+                && self.is_reachable(ctx, now, voter)
+                && self.is_willing(ctx, voter)
+                // Messages about elections are not relayed.
+                && !ctx.relayed.contains_key(&voter.peer);
+            is_able.then_some((progress.matched, *voter))
         });
-        let furthest = able.max_by_key(|(member, progress)| (progress.matched, **member));
-        if let Some((target, _)) = furthest {
+        if let Some((_, target)) = able.max()
+            && let Some(leading) = self.leading_mut()
+        {
             leading.transfer = Some(Transfer {
-                target: *target,
+                target,
                 until,
                 is_told: false,
             });

@@ -178,7 +178,7 @@ impl<S: StateMachine> Replica<S> {
         // The member that they were of is another one now.
         self.sessions = Sessions::default();
         self.restoring = Restoring::default();
-        let voters = self.configuration.voters.len();
+        let voters = self.configuration.old_voters().count();
         self.standing = self.standing.recovered(ancestor, voters);
         self.applied = position;
         self.generation = Some(generation);
@@ -328,7 +328,7 @@ impl<S: StateMachine> Replica<S> {
             Payload::Rules(rules) => self.rules = *rules,
             Payload::Blank | Payload::SnapshotPoint => {}
         }
-        let voters = self.configuration.voters.len();
+        let voters = self.configuration.old_voters().count();
         self.standing.weigh(self.commands, voters);
         self.applied = entry.position();
         // Every member freezes at the same indexes, so that one snapshot may be had from several of them: all
@@ -802,8 +802,8 @@ pub(crate) mod testing {
             group: GroupId::from("group"),
             nonce: [7; 32],
             creator: owner(1).member,
-            voters: vec![owner(1).member, owner(2).member],
-            expected: 0,
+            epoch: 0,
+            created_at: smalti_base::time::WallTime::default(),
             parent: None,
         };
         entry(1, Payload::Genesis(Box::new(genesis)))
@@ -1073,7 +1073,7 @@ mod tests {
         );
         let at_5 = replica.snapshot().unwrap();
         assert_eq!(at_5.manifest.position.index, Index(5));
-        assert_eq!(at_5.manifest.configuration, voters(&[1, 2]));
+        assert_eq!(at_5.manifest.configuration, voters(&[1]));
         assert_eq!(at_5.manifest.configured_at, Index(1));
         assert!(
             Arc::ptr_eq(&at_5, &replica.snapshot().unwrap()),
@@ -1244,7 +1244,8 @@ mod tests {
         );
         let than = |commands| Weight {
             generation: Generation(Digest::from_bytes([0; 32])),
-            voters: 2,
+            voters: 1,
+            is_established: false,
             ..heavy(commands)
         };
         let index_above = |replica: &mut Replica<List>, commands| {

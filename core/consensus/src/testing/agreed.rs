@@ -73,7 +73,6 @@ pub struct Agreed {
     /// the step that committed it.
     had_several_voters: bool,
     replaced: u64,
-    shows_created: bool,
     members: BTreeSet<Member>,
 }
 
@@ -84,18 +83,6 @@ pub(super) struct Gone {
     pub(super) leaving: BTreeSet<PeerId>,
     /// Peers that an operator has taken for gone.
     pub(super) removed: BTreeSet<PeerId>,
-    /// Members whose peers were seen in another incarnation since: what they had stored is lost.
-    pub(super) lost: BTreeSet<Member>,
-    /// The last incarnation of each peer.
-    present: BTreeMap<PeerId, Member>,
-}
-
-impl Gone {
-    /// A member is there.
-    pub(super) fn is_present(&mut self, member: Member) {
-        let before = self.present.insert(member.peer, member);
-        self.lost.extend(before.filter(|before| *before != member));
-    }
 }
 
 impl Agreed {
@@ -120,7 +107,6 @@ impl Agreed {
             configurations: Vec::new(),
             had_several_voters: false,
             replaced: 0,
-            shows_created: false,
             members: BTreeSet::new(),
         }
     }
@@ -230,17 +216,13 @@ impl Agreed {
             entry: entry.clone(),
             said_in: term,
         });
-        self.shows_created |= !matches!(
-            entry.payload,
-            Payload::Genesis(_) | Payload::Blank | Payload::Open(_)
-        );
         match &entry.payload {
             Payload::Genesis(genesis) => {
                 assert_eq!(entry.index, Index(1), "a creation is entry 1");
                 assert_eq!(genesis.generation(), self.generation);
                 let configuration = Configuration {
-                    voters: genesis.voters.iter().copied().collect(),
-                    demotions: BTreeMap::new(),
+                    voters: [genesis.creator].into(),
+                    ..Configuration::default()
                 };
                 self.configured(entry.index, &configuration, gone);
             }
@@ -256,12 +238,16 @@ impl Agreed {
                 }
             }
             Payload::Sealed { .. } | Payload::Reopened { .. } => self.merging.commit(entry),
-            Payload::Blank | Payload::Open(_) | Payload::SnapshotPoint | Payload::Rules(_) => {}
+            Payload::Blank
+            | Payload::Confirmed
+            | Payload::Open(_)
+            | Payload::SnapshotPoint
+            | Payload::Rules(_) => {}
         }
         true
     }
 
-    /// Voters have been committed: they are one step from those before.
+    /// Checks that a committed configuration follows from the previous one by joint consensus.
     fn configured(&mut self, index: Index, configuration: &Configuration, gone: &Gone) {
         assert!(
             !configuration.voters.is_empty(),
@@ -273,30 +259,31 @@ impl Agreed {
         if let Some((from, before)) = before
             && self.has_all(*from, index)
         {
-            let added = configuration.voters.difference(&before.voters).count();
-            let removed: Vec<_> = before.voters.difference(&configuration.voters).collect();
-            let one_to_three = before.voters.len() == 1 && added == 2 && removed.is_empty();
+            let is_next = if before.is_joint() {
+                *configuration == before.completed()
+            } else {
+                configuration.is_joint()
+                    && configuration.old_voters().eq(&before.voters)
+                    && configuration.demotions == before.demotions
+            };
             assert!(
-                added + removed.len() <= 1 || one_to_three,
-                "at {index} {added} voters come and {} go at once",
-                removed.len()
+                is_next,
+                "joint consensus: at {index}, {configuration:?} follows {before:?}"
             );
-            // One that is silent makes room for one that leaves.
-            let mut voters = before.voters.iter();
-            let has_leavers = voters.any(|it| gone.leaving.contains(&it.peer));
-            if let [removed] = removed[..] {
-                assert!(
-                    before.voters.len() != 3
-                        || has_leavers
-                        || gone.lost.contains(removed)
-                        || gone.removed.contains(&removed.peer),
-                    "at {index} {removed} is demoted, and {} are left",
-                    configuration.voters.len()
-                );
-                let mut voters = configuration.voters.iter();
-                let is_replaced = voters.any(|voter| voter.peer == removed.peer);
-                self.replaced += u64::from(is_replaced);
-            }
+            let (old, new) = (
+                before.new_voters().count(),
+                configuration.new_voters().count(),
+            );
+            let may_go =
+                |it: &Member| gone.leaving.contains(&it.peer) || gone.removed.contains(&it.peer);
+            assert!(
+                new >= old.min(3) || before.voters.iter().any(may_go),
+                "at {index}, {old} voters become {new} although none of them leaves"
+            );
+            let change = &configuration.change;
+            let is_replaced =
+                |old: &&Member| change.incoming.iter().any(|new| new.peer == old.peer);
+            self.replaced += change.outgoing.iter().filter(is_replaced).count() as u64;
         }
         self.configurations
             .insert(at, (index, configuration.clone()));
@@ -346,13 +333,6 @@ impl Agreed {
     #[must_use]
     pub fn members(&self) -> &BTreeSet<Member> {
         &self.members
-    }
-
-    /// Whether something was committed from which every later leader knows that the creation was completed: not just
-    /// what leaders append when they begin, or for sessions. What goes on from another generation was completed there.
-    #[must_use]
-    pub fn shows_created(&self) -> bool {
-        self.shows_created || self.origin.is_some()
     }
 
     /// Whether it had several voters at some time.

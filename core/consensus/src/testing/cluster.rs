@@ -4,15 +4,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use smalti_base::Machine;
 use smalti_base::id::PeerId;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::{
-    Boot, Envelope, GroupMachine, Harness, Input, Ledger, Node, Output, Recorded, Reply,
+    Boot, Creation, Envelope, GroupMachine, Harness, Input, Ledger, Node, Output, Recorded, Reply,
     RestoreError, StorageError,
 };
 
 /// The maximum number of outputs of one step.
 const OUTPUTS_MAX: usize = 4_096;
+
+/// How long a node is a candidate before the cluster lets it create the group.
+const CREATION_DELAY: Duration = Duration::from_secs(3);
 
 /// Returns the peer id of a node in a [`Cluster`]. Nodes are numbered from 0.
 #[must_use]
@@ -40,7 +43,7 @@ pub struct Packet {
 /// Callbacks with which a test observes and influences a [`Cluster`].
 pub trait Hooks<S: Recorded> {
     /// Called in every step, before the first output.
-    fn step(&mut self, _now: Instant, _machine: &GroupMachine<S>) {}
+    fn step(&mut self, _machine: &GroupMachine<S>) {}
 
     /// Called for every output, before the cluster checks and performs it.
     fn output(&mut self, _machine: &GroupMachine<S>, _output: &Output, _ledger: &mut Ledger) {}
@@ -55,16 +58,15 @@ pub trait Hooks<S: Recorded> {
     fn syncs_immediately(&self, _node: usize) -> bool {
         true
     }
-
-    /// Returns the next input that the test has for a node. Called after every step.
-    fn poll_input(&mut self) -> Option<(usize, Input)> {
-        None
-    }
 }
 
 /// The state machines of a group, with their [`Harness`], a clock and the messages in flight.
 ///
 /// Like a real network, the cluster ignores inputs and messages for a node that is down.
+///
+/// The cluster stands in for the bootstrap quorum. It lets the [first
+/// candidate](Harness::is_first_candidate) create the group after 3 s, and confirms every generation
+/// immediately.
 ///
 /// # Panics
 /// Every method that runs a state machine panics if it detects a safety violation.
@@ -77,7 +79,11 @@ pub struct Cluster<S: Recorded, H> {
     pub wire: VecDeque<Packet>,
     /// The callbacks of the test.
     pub hooks: H,
+    /// The nodes for which the test itself decides when to create and confirm a generation.
+    pub manual: BTreeSet<usize>,
     machines: BTreeMap<usize, GroupMachine<S>>,
+    /// The time at which each candidate may create the group.
+    candidates: BTreeMap<usize, Instant>,
 }
 
 impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
@@ -89,7 +95,9 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
             harness,
             wire: VecDeque::new(),
             hooks,
+            manual: BTreeSet::new(),
             machines: BTreeMap::new(),
+            candidates: BTreeMap::new(),
         }
     }
 
@@ -139,6 +147,7 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
     pub fn crash(&mut self, node: usize, kept: usize) {
         if self.machines.remove(&node).is_some() {
             self.harness.crash(&peer(node), kept);
+            self.candidates.remove(&node);
         }
     }
 
@@ -214,14 +223,42 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
 
     /// Returns the deadline of every running node that has one, with the node.
     pub fn deadlines(&self) -> impl Iterator<Item = (Instant, usize)> {
-        let machines = self.machines.iter();
-        machines.filter_map(|(node, machine)| Some((machine.poll_timeout()?.0, *node)))
+        self.machines.iter().filter_map(|(node, machine)| {
+            let timeout = machine.poll_timeout().map(|(at, _)| at);
+            let deadlines = timeout.into_iter().chain(self.creation_due_at(*node));
+            Some((deadlines.min()?, *node))
+        })
+    }
+
+    fn creation_due_at(&self, node: usize) -> Option<Instant> {
+        let is_chosen =
+            !self.manual.contains(&node) && self.harness.is_first_candidate(&peer(node));
+        self.candidates.get(&node).copied().filter(|_| is_chosen)
+    }
+
+    /// Lets a node create the group, if the node is a candidate.
+    pub fn create(&mut self, node: usize) {
+        let creation = Creation {
+            time: WallTime::from_micros(self.now.as_nanos() / 1_000),
+            ..Creation::default()
+        };
+        self.input(node, Input::Create(creation));
+    }
+
+    /// Confirms the generation of a node, if the node waits for a confirmation.
+    pub fn confirm(&mut self, node: usize) {
+        if let Some(generation) = self.node(node).unconfirmed() {
+            self.input(node, Input::Confirm(generation));
+        }
     }
 
     /// Advances the clock to `at` if that is later, and runs the expired timers of one node.
     pub fn fire(&mut self, at: Instant, node: usize) {
         self.now = self.now.max(at);
-        if let Some(machine) = self.machines.get_mut(&node) {
+        if self.creation_due_at(node).is_some_and(|at| at <= self.now) {
+            self.candidates.remove(&node);
+            self.create(node);
+        } else if let Some(machine) = self.machines.get_mut(&node) {
             machine.handle_timeout(self.now);
             self.drain(node);
         }
@@ -234,13 +271,6 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
         }
     }
 
-    /// Runs a step for each input that [`Hooks::poll_input`] returns.
-    pub fn poll_hooks(&mut self) {
-        while let Some((node, input)) = self.hooks.poll_input() {
-            self.input(node, input);
-        }
-    }
-
     fn post(&mut self, packet: Packet) {
         self.hooks.send(packet, &mut self.wire);
     }
@@ -250,7 +280,7 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
         let machine = self.machines.get_mut(&node).expect("the node is running");
         let mut violators = BTreeSet::new();
         let mut count = 0;
-        self.hooks.step(self.now, machine);
+        self.hooks.step(machine);
         while let Some(output) = machine.poll_output() {
             count += 1;
             assert!(count <= OUTPUTS_MAX, "a step has too many outputs");
@@ -271,6 +301,13 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
         }
         self.harness.begin_check(machine);
         self.harness.finish_check(machine);
+        if self.node(node).is_candidate() {
+            self.candidates
+                .entry(node)
+                .or_insert(self.now + CREATION_DELAY);
+        } else {
+            self.candidates.remove(&node);
+        }
         if self.hooks.syncs_immediately(node) {
             self.sync(node, usize::MAX);
         }
@@ -280,6 +317,8 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
             self.unbond(node, other);
             self.unbond(other, node);
         }
-        self.poll_hooks();
+        if !self.manual.contains(&node) {
+            self.confirm(node);
+        }
     }
 }

@@ -74,6 +74,16 @@ impl Harness {
         self.nodes.values()
     }
 
+    /// Returns whether a node can create the group, and has no bond with a lower node that can.
+    ///
+    /// This rule stands in for the bootstrap quorum. Nodes without a bond create separate
+    /// generations, which lets tests cover conflicts.
+    #[must_use]
+    pub fn is_first_candidate(&self, peer: &PeerId) -> bool {
+        let is_candidate = |peer: &PeerId| self.nodes.get(peer).is_some_and(Node::is_candidate);
+        is_candidate(peer) && !self.node(peer).bonds.range(..*peer).any(is_candidate)
+    }
+
     /// Starts a node from the contents of its disk, and returns its state machine.
     ///
     /// # Errors
@@ -118,8 +128,8 @@ impl Harness {
         self.node_mut(&peer).disk.image = image;
     }
 
-    /// Records an input before the state machine receives it. Only requests from applications and
-    /// operators are relevant.
+    /// Records an input before the state machine receives it. Only bonds, and requests from
+    /// applications and operators, are relevant.
     pub fn input(&mut self, peer: &PeerId, input: &Input) {
         let (node, ledger) = self.parts(peer);
         match input {
@@ -135,6 +145,12 @@ impl Harness {
             }
             Input::Leave | Input::LeaveBy(_) | Input::Depart => ledger.leaves(*peer),
             Input::ShutDownBy(_) if !node.is_durable => ledger.leaves(*peer),
+            Input::Bonded(other) => {
+                node.bonds.insert(*other);
+            }
+            Input::Unbonded(other) => {
+                node.bonds.remove(other);
+            }
             Input::Remove(voter) => ledger.removes(*voter),
             _ => {}
         }
@@ -191,7 +207,8 @@ impl Harness {
                 stop(node, ledger, members, reason);
                 node.stopped = Some(reason.clone());
             }
-            Output::Send(..) | Output::Event(_) | Output::State(_) | Output::Overstepped(_) => {}
+            Output::Claim(claim) => node.claim = claim.clone(),
+            Output::Send(..) | Output::Event(_) | Output::Overstepped(_) => {}
         }
     }
 
@@ -255,6 +272,7 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: Members, reason: &StopRea
                 ledger.has_left(me);
             }
         }
+        StopReason::Deleted => node.disk.erase(),
         StopReason::ShutDown => {}
         StopReason::Storage(error) => assert!(
             node.disk.has_failed(),

@@ -149,11 +149,16 @@ impl Image {
     /// How many vote after a restart; zero where nobody is known to.
     #[must_use]
     pub fn voters(&self) -> usize {
-        let mut voters = self.configuration.as_ref().map_or(0, |it| it.voters.len());
+        let mut voters = self
+            .configuration
+            .as_ref()
+            .map_or(0, |it| it.old_voters().count());
         for entry in self.entries() {
             match &entry.payload {
-                Payload::Genesis(genesis) => voters = genesis.voters.len(),
-                Payload::Configuration(configuration) => voters = configuration.voters.len(),
+                Payload::Genesis(_) => voters = 1,
+                Payload::Configuration(configuration) => {
+                    voters = configuration.old_voters().count()
+                }
                 _ => {}
             }
         }

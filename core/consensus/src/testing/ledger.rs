@@ -11,34 +11,15 @@ use super::image::Image;
 use super::record::Recorded;
 use super::seen::{Seen, is_in_order};
 use super::{
-    Config, Configuration, CreationRule, Generation, GroupMachine, Index, Member, Payload, Phase,
-    Position, Recovery, Role, Status, StorageClass,
+    Configuration, Generation, GroupMachine, Index, Member, Payload, Phase, Position, Recovery,
+    Role, Status,
 };
 
 /// What is expected of a run beyond what always holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Expected {
-    /// At most one generation acknowledges writes, because storage is durable and a creation
-    /// requires a majority of the nodes. The ledger drops this expectation after a recovery, or if
-    /// a node that has left participates in another creation.
-    pub is_one: bool,
     /// Members with the same state have the same snapshot.
     pub is_canonical: bool,
-}
-
-impl Expected {
-    /// Returns the expectations for a group that never has more than `nodes` nodes.
-    #[must_use]
-    pub fn new(config: &Config, nodes: usize, is_canonical: bool) -> Self {
-        let expects_majority = match config.creation {
-            CreationRule::Decider | CreationRule::MayLoseWrites => false,
-            CreationRule::Expect(expected) => 2 * expected as usize > nodes,
-        };
-        Self {
-            is_one: expects_majority && config.storage == StorageClass::Durable,
-            is_canonical,
-        }
-    }
 }
 
 /// All generations of a run, and what its members and applications were told.
@@ -56,8 +37,6 @@ pub struct Ledger {
     left: BTreeSet<Member>,
     /// Members whose disks were rolled back.
     forgetful: BTreeSet<Member>,
-    /// The generations whose initial voters include a node that had left before.
-    pub(super) recreated: BTreeSet<Generation>,
 }
 
 impl Ledger {
@@ -118,25 +97,6 @@ impl Ledger {
             }
         }
         false
-    }
-
-    /// Records the initial voters of a generation.
-    pub(super) fn created(&mut self, generation: Generation, voters: &[Member]) {
-        // Two majorities of the nodes intersect, and the common node accepts only one creation. A
-        // node that leaves deletes its store, and can then accept a second one as a new member.
-        let has_returned = |voter: &Member| {
-            let mut left = self.left.iter();
-            left.any(|former| former.peer == voter.peer && former != voter)
-        };
-        if voters.iter().any(has_returned) {
-            self.recreated.insert(generation);
-        }
-    }
-
-    /// Returns whether at most one generation, besides recreated ones, may acknowledge writes.
-    pub(super) fn expects_one_generation(&self) -> bool {
-        let was_recovered = self.generations().any(|agreed| agreed.origin.is_some());
-        self.expected.is_one && !was_recovered
     }
 
     // ---- Members ----
@@ -224,14 +184,7 @@ impl Ledger {
             seen.term,
             status.term
         );
-        self.gone.is_present(status.me);
         if let Some(generation) = status.generation {
-            if seen.is_new
-                && let Some(entry) = machine.entry(Index(1))
-                && let Payload::Genesis(genesis) = &entry.payload
-            {
-                self.created(generation, &genesis.voters);
-            }
             is_in_order(&status);
             seen.goes_on(&status);
             leads_by_the_rules(machine, seen);
@@ -283,7 +236,7 @@ impl Ledger {
         if seal.is_some_and(|seal| newest.index > seal.at.index) {
             return;
         }
-        let has_it = |voter: &&Member| {
+        let has_it = |voter: &Member| {
             let image = disk(&voter.peer);
             let hard_state = image.and_then(Image::hard_state);
             // One that has gone over to what was made of this generation without its leader, whose acknowledgement was
@@ -301,16 +254,13 @@ impl Ledger {
                 || is_recovered
                 || is_same && image.is_some_and(|image| image.has(newest))
         };
-        let is_enough = |configuration: &Configuration| {
-            let holders = configuration.voters.iter().filter(has_it);
-            !configuration.voters.is_empty() && holders.count() >= configuration.majority()
-        };
+        let is_enough = |configuration: &Configuration| configuration.is_quorum(has_it);
         // A change of voters may follow in the step that commits, which was counted among those before.
         assert!(
             [status.configuration, &seen.configuration]
                 .into_iter()
                 .any(is_enough),
-            "{} commits {newest}, which no majority of its voters has on disk",
+            "{} commits {newest}, which no quorum has on disk",
             status.me
         );
     }
@@ -318,13 +268,6 @@ impl Ledger {
     /// What can only be said once the run is over.
     pub fn close(&self) {
         self.heavier_ones_stay();
-        let acknowledge = self
-            .generations()
-            .filter(|it| it.acked > Index::ZERO && !self.recreated.contains(&it.generation));
-        assert!(
-            !self.expects_one_generation() || acknowledge.count() <= 1,
-            "two generations that expect a majority both acknowledge"
-        );
     }
 }
 
@@ -363,6 +306,12 @@ fn leads_by_the_rules<S: Recorded>(machine: &GroupMachine<S>, seen: &Seen) {
             pending.filter(is_change).count() <= 1,
             "{} changes the voters twice at once",
             status.me
+        );
+        assert!(
+            status.configuration.is_sound(),
+            "{} appends {:?}",
+            status.me,
+            status.configuration
         );
     }
 }

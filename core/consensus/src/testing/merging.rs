@@ -136,10 +136,6 @@ impl Ledger {
             !is_sealed || commands <= *commands_in_all,
             "{version:?} is discarded with {commands_in_all} commands, and {commands} were applied"
         );
-        assert!(
-            !self.expects_one_generation() || !self.recreated.is_empty() || *commands_in_all == 0,
-            "{version:?} is discarded with {commands_in_all} commands, and no other was to be created"
-        );
     }
 
     /// Of two that have merged the heavier one has stayed.

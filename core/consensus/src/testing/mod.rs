@@ -64,20 +64,10 @@ use crate::group::{Former, GroupMachine, Reply};
 use crate::keys::WriteKey;
 use crate::raft::StoreImage;
 use crate::{
-    AppendOutcome, ApplyContext, CallId, Config, Configuration, CreationRule, Discarded, Entry,
+    AppendOutcome, ApplyContext, CallId, Claim, Config, Configuration, Creation, Discarded, Entry,
     Envelope, Event, FrozenState, Generation, HardState, Identity, Index, Input,
     LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Phase, Position,
     RULES_RELEASE, ReadError, ReadId, Recovered, Recovery, Rejection, Relay, RestoreError, Role,
     Seal, StateMachine, Status, StopReason, StorageClass, StorageError, Term, Version, Vote,
     Weight, Write, WriteId,
 };
-
-/// The default configuration, for members that are driven without a [decider](crate::creation): whoever is there
-/// creates the group.
-#[must_use]
-pub fn without_decider() -> Config {
-    Config {
-        creation: CreationRule::MayLoseWrites,
-        ..Config::default()
-    }
-}

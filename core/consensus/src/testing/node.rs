@@ -1,6 +1,6 @@
 //! The start parameters of a node, and the state that surrounds its `GroupMachine`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
@@ -8,9 +8,9 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
 
 use super::{
-    CallId, Config, Disk, Floor, Former, GroupMachine, Identity, Image, LeadershipPreference,
-    Outcome, RULES_RELEASE, ReadId, Recovered, RestoreError, Seen, StateMachine, StopReason,
-    Version, WriteKey,
+    CallId, Claim, Config, Disk, Floor, Former, Generation, GroupMachine, Identity, Image,
+    LeadershipPreference, Outcome, RULES_RELEASE, ReadId, Recovered, RestoreError, Seen,
+    StateMachine, StopReason, Version, WriteKey,
 };
 
 /// The write permission of a node.
@@ -41,6 +41,8 @@ pub struct Boot<S> {
     pub release: u16,
     /// The write permission.
     pub access: Access,
+    /// Whether the member performs the readiness check.
+    pub checks_readiness: bool,
 }
 
 impl<S: StateMachine> Boot<S> {
@@ -64,6 +66,7 @@ impl<S: StateMachine> Boot<S> {
             rng,
             release: RULES_RELEASE,
             access: Access::Open,
+            checks_readiness: false,
         }
     }
 
@@ -76,7 +79,7 @@ impl<S: StateMachine> Boot<S> {
         now: Instant,
         recovered: Option<Recovered>,
     ) -> Result<GroupMachine<S>, RestoreError> {
-        let machine = GroupMachine::of_release(
+        let mut machine = GroupMachine::of_release(
             self.release,
             now,
             self.identity,
@@ -85,6 +88,9 @@ impl<S: StateMachine> Boot<S> {
             self.state,
             self.rng,
         )?;
+        if self.checks_readiness {
+            machine = machine.with_readiness_check();
+        }
         Ok(match self.access {
             Access::Open | Access::Impostor => machine,
             Access::Writer(key) => machine.writing_with(key),
@@ -102,6 +108,9 @@ pub struct Node {
     pub seen: Seen,
     /// If set, the node has left the group, and this responder handles its messages.
     pub former: Option<Former>,
+    pub(super) claim: Claim,
+    /// The bonded peers that may write.
+    pub(super) bonds: BTreeSet<PeerId>,
     pub(super) starts: u32,
     pub(super) is_durable: bool,
     pub(super) is_read_only: bool,
@@ -125,6 +134,21 @@ impl Node {
     #[must_use]
     pub const fn is_stopped(&self) -> bool {
         self.stopped.is_some()
+    }
+
+    /// Returns whether the node claims that it can create the group.
+    #[must_use]
+    pub const fn is_candidate(&self) -> bool {
+        matches!(self.claim, Claim::Candidate { .. }) && !self.is_stopped()
+    }
+
+    /// Returns the generation for which the node waits to be confirmed.
+    #[must_use]
+    pub fn unconfirmed(&self) -> Option<Generation> {
+        match &self.claim {
+            Claim::Member(it) if !self.is_stopped() => it.unconfirmed.map(|_| it.generation),
+            _ => None,
+        }
     }
 
     /// Returns whether the node has left the group in its current run.

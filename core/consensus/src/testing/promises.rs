@@ -4,9 +4,7 @@ use smalti_base::id::PeerId;
 
 use super::image::Image;
 use super::ledger::Ledger;
-use super::{
-    AppendOutcome, Entry, Envelope, Manifest, Member, Message, Payload, Relay, Term, Vote,
-};
+use super::{AppendOutcome, Envelope, Manifest, Member, Message, Relay, Term, Vote};
 
 impl Ledger {
     /// A member sends a message, in the `run`-th run of its node. `disk` is what is durable there; `None` where nothing is
@@ -30,11 +28,6 @@ impl Ledger {
         };
         let hard_state = disk.and_then(Image::hard_state);
         match &envelope.message {
-            Message::Append(append) => {
-                if let Some(disk) = disk {
-                    grows_in_the_open(me, &append.entries, disk);
-                }
-            }
             Message::Manifest(Some(manifest)) => self.snapshot(manifest),
             Message::RequestVote(request) => {
                 // A candidate has voted for itself, and asks only once that is durable.
@@ -97,19 +90,5 @@ impl Ledger {
         if self.expected.is_canonical {
             self.agreed(manifest.generation).snapshot(manifest);
         }
-    }
-}
-
-/// A member that is to vote beside a sole voter is told so once that is on the sole voter's disk: without it
-/// that one would lead alone again, beside the others.
-fn grows_in_the_open(me: Member, entries: &[Entry], disk: &Image) {
-    let changes = entries.iter().filter(
-        |entry| matches!(&entry.payload, Payload::Configuration(of) if of.voters.len() > 1),
-    );
-    for entry in changes {
-        assert!(
-            disk.has(entry.position()) || disk.voters() != 1,
-            "{me} tells others of {entry:?}, and on its disk it votes alone"
-        );
     }
 }

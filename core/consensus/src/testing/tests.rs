@@ -1,5 +1,3 @@
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use smalti_base::id::{Digest, Incarnation, PeerId};
 
@@ -37,11 +35,28 @@ fn entry(index: u64, term: u64, payload: Payload) -> Entry {
     }
 }
 
-fn voters(numbers: &[u8]) -> Payload {
-    Payload::Configuration(Configuration {
+fn configuration(numbers: &[u8]) -> Configuration {
+    Configuration {
         voters: numbers.iter().map(|number| member(*number)).collect(),
-        demotions: BTreeMap::new(),
-    })
+        ..Configuration::default()
+    }
+}
+
+/// Commits the configurations in order.
+fn configure(configurations: &[Configuration], gone: &Gone) -> Agreed {
+    let mut agreed = agreed();
+    for (index, configuration) in (1..).zip(configurations) {
+        let entry = entry(index, 1, Payload::Configuration(configuration.clone()));
+        agreed.commit(member(0), Term(1), &entry, gone);
+    }
+    agreed
+}
+
+/// Returns the three configurations of a change from `old` to `new`.
+fn change(old: &[u8], new: &[u8]) -> [Configuration; 3] {
+    let (old, new) = (configuration(old), configuration(new));
+    let joint = old.joint(&new.voters, |_| false);
+    [old, joint, new]
 }
 
 fn commit(agreed: &mut Agreed, entry: &Entry) -> bool {
@@ -167,51 +182,32 @@ fn two_votes_in_a_term_are_found() {
 }
 
 #[test]
-fn voters_change_one_by_one_and_from_one_to_three() {
-    let mut agreed = agreed();
-    commit(&mut agreed, &entry(1, 1, voters(&[1])));
-    commit(&mut agreed, &entry(2, 1, voters(&[1, 2, 3])));
-    commit(&mut agreed, &entry(3, 1, voters(&[1, 2, 3, 4])));
-    commit(&mut agreed, &entry(4, 1, voters(&[1, 2, 4])));
+fn voters_change_through_a_joint_configuration() {
     let mut gone = Gone::default();
-    gone.leaving.insert(member(4).peer);
-    agreed.commit(member(0), Term(1), &entry(5, 1, voters(&[1, 2])), &gone);
-    let last = agreed.configuration().map(|voters| voters.voters.len());
-    assert_eq!(last, Some(2));
+    configure(&change(&[1, 2, 3], &[3, 4, 5]), &gone);
+    gone.leaving.insert(member(3).peer);
+    let agreed = configure(&change(&[1, 2, 3], &[1, 2]), &gone);
+    assert_eq!(agreed.configuration(), Some(&configuration(&[1, 2])));
 }
 
 #[test]
-#[should_panic(expected = "at 2 1 voters come and 1 go at once")]
-fn two_changes_of_voters_at_once_are_found() {
-    let mut agreed = agreed();
-    commit(&mut agreed, &entry(1, 1, voters(&[1, 2, 3])));
-    commit(&mut agreed, &entry(2, 1, voters(&[1, 2, 4])));
+#[should_panic(expected = "joint consensus: at 2")]
+fn a_change_without_a_joint_configuration_is_found() {
+    let [old, _, new] = change(&[1, 2, 3], &[1, 2, 4]);
+    configure(&[old, new], &Gone::default());
 }
 
 #[test]
-fn one_of_three_may_go_that_was_seen_in_another_incarnation() {
-    let mut gone = Gone::default();
-    let [before, after] = [member(3), member(4)];
-    for present in [
-        before,
-        Member {
-            peer: before.peer,
-            ..after
-        },
-    ] {
-        gone.is_present(present);
-    }
-    let mut agreed = agreed();
-    commit(&mut agreed, &entry(1, 1, voters(&[1, 2, 3])));
-    agreed.commit(member(0), Term(1), &entry(2, 1, voters(&[1, 2])), &gone);
+#[should_panic(expected = "joint consensus: at 3")]
+fn a_joint_configuration_that_leads_elsewhere_is_found() {
+    let [old, joint, _] = change(&[1, 2, 3], &[1, 2, 4]);
+    configure(&[old, joint, configuration(&[1, 2, 5])], &Gone::default());
 }
 
 #[test]
-#[should_panic(expected = "is demoted, and 2 are left")]
+#[should_panic(expected = "3 voters become 2")]
 fn a_demotion_to_two_is_found() {
-    let mut agreed = agreed();
-    commit(&mut agreed, &entry(1, 1, voters(&[1, 2, 3])));
-    commit(&mut agreed, &entry(2, 1, voters(&[1, 2])));
+    configure(&change(&[1, 2, 3], &[1, 2]), &Gone::default());
 }
 
 #[test]
@@ -316,39 +312,4 @@ fn an_acknowledgement_in_a_generation_that_is_over_is_found() {
     };
     ledger.acknowledges(&version, || true);
     ledger.acknowledges(&version, || false);
-}
-
-/// Nodes 1 to 3 create a generation, and node 1 leaves. Then new incarnations of `second_voters`
-/// create another one. Both generations acknowledge a write.
-fn acknowledge_in_two_generations(second_voters: [u8; 2]) {
-    let mut ledger = Ledger::new(Expected {
-        is_one: true,
-        is_canonical: false,
-    });
-    ledger.created(generation(1), &[1, 2, 3].map(member));
-    ledger.has_left(member(1));
-    // A voter that restarts shows the first entry of its log again.
-    ledger.created(generation(1), &[1, 2, 3].map(member));
-    ledger.created(
-        generation(2),
-        &second_voters.map(|number| Member {
-            incarnation: Incarnation::from_bytes([9; 16]),
-            ..member(number)
-        }),
-    );
-    for number in [1, 2] {
-        ledger.agreed(generation(number)).acked = Index(2);
-    }
-    ledger.close();
-}
-
-#[test]
-fn a_node_that_has_left_may_create_a_second_generation() {
-    acknowledge_in_two_generations([1, 2]);
-}
-
-#[test]
-#[should_panic(expected = "both acknowledge")]
-fn a_second_generation_of_nodes_that_have_not_left_is_detected() {
-    acknowledge_in_two_generations([2, 3]);
 }

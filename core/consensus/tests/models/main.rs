@@ -12,7 +12,6 @@
 //! $ SMALTI_LARGE_MODELS=1 cargo test --release -p smalti-consensus --test models -- --nocapture
 //! ```
 
-mod creating;
 mod merging;
 mod passing;
 mod search;

@@ -1,6 +1,5 @@
 //! Interprets the commands of a script. Only commands deliver messages or advance time.
 
-mod deciding;
 mod trace;
 mod wires;
 
@@ -11,13 +10,13 @@ use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation};
+use smalti_base::time::Duration;
 use smalti_consensus::keys::WriteKey;
 use smalti_consensus::testing::{
-    Access, Boot, Cluster, Expected, Harness, Image, Ledger, List, Members, peer,
+    Access, Boot, Cluster, Expected, Harness, Image, List, Members, peer,
 };
 use smalti_consensus::{
-    CallId, Config, CreationRule, Index, Input, LeadershipPreference, RULES_RELEASE, ReadId, Role,
-    StorageClass, Surroundings,
+    CallId, Config, Index, Input, LeadershipPreference, RULES_RELEASE, ReadId, Role, StorageClass,
 };
 
 use self::trace::{Detail, Trace};
@@ -28,6 +27,9 @@ use crate::words::{number, numbers, time, value};
 
 /// The maximum number of deliveries or timeouts in one command. More indicate a livelock.
 const STEPS_MAX: usize = 200_000;
+
+/// The deadline of `leave` and `shutdown`, which equals the default of a node.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state of a running script.
 pub(crate) struct Interpreter {
@@ -53,10 +55,7 @@ type Carried = Result<(), String>;
 impl Interpreter {
     /// Creates an interpreter without members. The `config` command modifies `config`.
     pub(crate) fn new(config: Config) -> Self {
-        let expected = Expected {
-            is_one: false,
-            is_canonical: true,
-        };
+        let expected = Expected { is_canonical: true };
         let harness = Harness::new(expected, Members::Misconfigured);
         Self {
             cluster: Cluster::new(harness, Trace::default()),
@@ -109,12 +108,6 @@ impl Interpreter {
         });
         match name {
             "config" => self.configure(&words),
-            "nodes" => {
-                let count = words.first().and_then(|word| word.parse().ok());
-                let count = count.ok_or("nodes requires the number of nodes")?;
-                self.cluster.harness.ledger = Ledger::new(Expected::new(&self.config, count, true));
-                Ok(())
-            }
             "start" | "restart" => self.start(&words),
             "crash" => self.crash(&words),
             "backup" | "restore" => self.keep_image(name, &words),
@@ -148,7 +141,7 @@ impl Interpreter {
                     "recover" => Input::Recover,
                     "depart" => Input::Depart,
                     "stop?" => Input::AskToStop,
-                    _ => Input::Leave,
+                    _ => Input::LeaveBy(self.cluster.now + SHUTDOWN_TIMEOUT),
                 };
                 self.each(&words, |this, node| this.input(node, [input.clone()]))
             }
@@ -159,14 +152,15 @@ impl Interpreter {
                 let gone = peer(number(gone)?);
                 self.input(number(leader)?, [Input::Remove(gone)])
             }
-            "check_generations" => {
-                self.cluster.harness.ledger.close();
-                Ok(())
-            }
             "answer" => self.each(&words, Self::answer),
-            "decider" => self.command_decider(&words),
-            "surroundings" => self.surroundings(&words),
-            "status" | "log" | "state" | "voters" | "disk" => self.show(name, &words),
+            "shutdown" => {
+                let deadline = self.cluster.now + SHUTDOWN_TIMEOUT;
+                self.each(&words, |this, node| {
+                    this.input(node, [Input::ShutDownBy(deadline)])
+                })
+            }
+            "manual" | "automatic" | "create" | "confirm" => self.creation(name, &words),
+            "status" | "log" | "state" | "voters" | "ready" | "disk" => self.show(name, &words),
             _ => Err(format!("no command is called {name}")),
         }
     }
@@ -218,7 +212,6 @@ impl Interpreter {
                 "max_missed_heartbeats" => config.max_missed_heartbeats = count()? as u32,
                 "election_timeout" => config.election_timeout = time(value)?,
                 "election_timeout_jitter" => config.election_timeout_jitter = time(value)?,
-                "bootstrap_delay" => config.bootstrap_delay = time(value)?,
                 "forward_timeout" => config.forward_timeout = time(value)?,
                 "fetch_batch_size" => config.fetch_batch_size = count()? as u32,
                 "fetch_timeout" => config.fetch_timeout = time(value)?,
@@ -226,8 +219,6 @@ impl Interpreter {
                 "snapshot_ttl" => config.snapshot_ttl = time(value)?,
                 "query_timeout" => config.query_timeout = time(value)?,
                 "max_voters" => config.max_voters = count()? as u32,
-                "creation" if value == "decider" => config.creation = CreationRule::Decider,
-                "expect" => config.creation = CreationRule::Expect(count()? as u32),
                 "snapshot_interval" => config.snapshot_interval = count()?,
                 "log_window" => config.log_window = count()?,
                 "sessions_max" => config.sessions_max = count()? as u32,
@@ -237,7 +228,6 @@ impl Interpreter {
                 "storage" if value == "memory" => config.storage = StorageClass::Volatile,
                 "knows" => self.knows = count()? as u16,
                 "machine" => self.machine = count()? as u8,
-                "creation" if value == "any" => config.creation = CreationRule::MayLoseWrites,
                 _ => return Err(format!("{word} is no such value")),
             }
         }
@@ -246,10 +236,13 @@ impl Interpreter {
 
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
     /// set. The words `reader`, `posing` and `writer` select the [`Access`]. A `forging` member
-    /// serves forged state.
+    /// serves forged state, and a `probed` member performs the readiness check.
     fn start(&mut self, words: &[&str]) -> Carried {
-        let kinds = ["apart", "observer", "reader", "posing", "writer", "forging"];
-        let [apart, observes, reads, poses, writes, forges] = kinds.map(|it| words.contains(&it));
+        let kinds = [
+            "apart", "observer", "reader", "posing", "writer", "forging", "probed",
+        ];
+        let [apart, observes, reads, poses, writes, forges, is_probed] =
+            kinds.map(|it| words.contains(&it));
         for word in words.iter().filter(|word| !kinds.contains(word)) {
             let node = number(word)?;
             if self.cluster.is_up(node) {
@@ -262,6 +255,7 @@ impl Interpreter {
             let state = state.called(self.machine);
             let mut boot = Boot::new(group, peer(node), self.config.clone(), state, rng);
             boot.release = self.knows;
+            boot.checks_readiness = is_probed;
             boot.access = match (reads, poses, writes) {
                 (true, ..) => Access::Reader,
                 (_, true, _) => Access::Impostor,
@@ -289,7 +283,6 @@ impl Interpreter {
         let written = value(words, "written")?.unwrap_or(0);
         for node in self.started(words)? {
             self.cluster.crash(node, written);
-            self.cluster.hooks.deciding.forget(self.cluster.now, node);
             let is_held = |packet: &_| self.held.iter().any(|it| it.fits(packet));
             self.cluster.wire.retain(|it| it.to != node || is_held(it));
             self.cluster.disconnect(node);
@@ -404,15 +397,8 @@ impl Interpreter {
             }
             let cluster = &mut self.cluster;
             let members = cluster.deadlines().filter(|(_, node)| nodes.contains(node));
-            let members = members.map(|(at, node)| (at, Some(node)));
-            let decider = cluster.hooks.deciding.poll_timeout().map(|at| (at, None));
-            match members.chain(decider).min().filter(|(at, _)| *at <= until) {
-                Some((at, Some(node))) => cluster.fire(at, node),
-                Some((at, None)) => {
-                    cluster.now = cluster.now.max(at);
-                    cluster.hooks.deciding.handle_timeout(cluster.now);
-                    cluster.poll_hooks();
-                }
+            match members.min().filter(|(at, _)| *at <= until) {
+                Some((at, node)) => cluster.fire(at, node),
                 None => {
                     cluster.now = until;
                     return Ok(());
@@ -478,13 +464,22 @@ impl Interpreter {
         Ok(())
     }
 
-    fn surroundings(&mut self, words: &[&str]) -> Carried {
-        let (node, rest) = words.split_first().ok_or("who?")?;
-        let surroundings = Surroundings {
-            is_created: rest.contains(&"created"),
-            incomplete: rest.contains(&"incomplete"),
-        };
-        self.input(number(node)?, [Input::Surroundings(surroundings)])
+    /// Acts as the bootstrap quorum. After `manual`, the named nodes need the commands `create` and
+    /// `confirm`, until `automatic`.
+    fn creation(&mut self, command: &str, words: &[&str]) -> Carried {
+        for node in numbers(words)? {
+            match command {
+                "manual" => {
+                    self.cluster.manual.insert(node);
+                }
+                "automatic" => {
+                    self.cluster.manual.remove(&node);
+                }
+                "create" => self.require_up(node).map(|()| self.cluster.create(node))?,
+                _ => self.require_up(node).map(|()| self.cluster.confirm(node))?,
+            }
+        }
+        Ok(())
     }
 
     // ---- Inspection ----
@@ -522,8 +517,10 @@ impl Interpreter {
         match what {
             "status" => names.status(&status),
             "state" => format!("{node} {}", list(machine)),
+            "ready" if status.is_ready => format!("{node} is ready"),
+            "ready" => format!("{node} is not ready"),
             "voters" => {
-                let voters = names.members(&status.configuration.voters);
+                let voters = names.voters(status.configuration);
                 match status.role {
                     Role::Leader => format!("{node} (leads): {voters}"),
                     _ => format!("{node}: {voters}"),

@@ -43,7 +43,6 @@ scripts! {
         a_reader_that_forges_is_not_believed
         a_reader_that_withholds_the_newest_gives_an_older_state
         a_writer_regains_what_readers_have
-        a_writer_waits_for_readers_that_have_kept_the_state
         a_writer_regains_a_snapshot_and_what_follows
         one_of_two_writers_creates_the_group_with_what_readers_have
         readers_follow_a_recovery
@@ -84,69 +83,54 @@ scripts! {
         votes_outlive_a_restart
     }
     forming {
-        a_creation_is_told_to_whom_the_decider_cannot_reach
-        a_decider_hears_of_new_voters_first
-        a_decider_keeps_the_first_creation
-        a_decider_that_has_restarted_listens_first
-        a_decider_that_loses_a_group_lets_another_form
-        a_creation_is_left_on_proof
-        a_creation_is_passed_on
-        a_creation_of_an_earlier_incarnation_is_not_accepted
-        a_creation_of_two_is_left_when_one_restarts
+        a_late_node_joins_a_generation_without_a_leader
         a_lost_answer_to_a_hello_is_asked_for_again
         a_member_of_an_acknowledging_generation_stays
         a_member_with_nothing_joins_others_that_have_data
-        a_promise_is_given_to_one_at_a_time_and_binds_to_nothing
-        all_voters_must_be_gone_before_another_creation
-        an_advertised_generation_forbids_another
-        an_even_creation_does_not_block_for_ever
-        any_waits_for_candidates_it_has_not_met
-        expect_a_voter_that_lags_stays
-        expect_acknowledges_nothing_before_enough_have_accepted
-        expect_is_left_when_too_few_remain
-        expect_remembers_that_enough_have_accepted
-        expect_three
-        expect_two_creates_the_group_again_after_all_have_left
-        leaving_a_creation_takes_a_fresh_incarnation
+        a_member_without_a_log_leaves_a_dead_generation
+        a_new_generation_waits_for_its_confirmation
         messages_of_an_earlier_generation_mean_nothing
-        nothing_begins_empty_beside_a_learner
-        nothing_begins_empty_beside_an_observer
         the_creator_leads_term_1_only_in_the_run_that_created_the_group
         three_nodes_form_a_group
     }
     membership {
         a_change_on_one_member_alone_waits_for_those_it_needs
+        a_crash_loop_does_not_stop_the_group
         a_demoted_member_waits_longer
+        a_durable_voter_cannot_leave_beside_a_dead_voter
+        a_durable_voter_transfers_its_vote_at_shutdown
+        a_full_stop_does_not_wait
         a_group_of_one_waits_for_learners_that_keep_up
+        a_joint_configuration_needs_both_majorities
+        a_member_is_not_ready_before_it_votes
         a_removed_voter_is_not_the_only_one_to_know
-        a_silent_voter_of_three_is_replaced_by_one_learner
-        a_voter_that_is_back_before_its_removal_stays
-        a_voter_that_lost_its_state_goes_at_once
-        late_news_of_an_incarnation_removes_nobody
-        two_in_a_crash_loop_do_not_vote
         a_rolling_restart_keeps_the_voters
+        a_silent_voter_of_three_is_replaced_by_one_learner
+        a_sole_durable_voter_keeps_its_vote_at_shutdown
+        a_sole_voter_may_forget_a_joint_configuration
+        a_voter_that_is_back_before_its_removal_stays
         an_even_set_is_completed_by_one
         an_observer_never_votes
         an_observer_that_was_a_voter_is_replaced
         an_observer_with_the_longest_log_leads_until_another_has_it
-        changes_wait_until_the_creation_is_confirmed
         five_become_three_when_two_are_silent
+        late_news_of_an_incarnation_removes_nobody
         leave
+        leave_beside_a_dead_voter
         leave_does_not_hand_over_to_an_observer
         leave_does_not_wait_for_the_next_heartbeat
         leave_of_a_learner_of_a_lone_voter
-        leave_beside_a_dead_voter
         leave_of_the_only_voter
         leave_of_two_while_they_become_voters
-        one_becomes_three_in_one_entry
+        one_becomes_three
         one_change_at_a_time
         one_may_be_stopped_at_a_time
+        the_last_durable_copy_cannot_leave
         the_last_member_ends_the_group
+        the_target_voters_reply_before_they_are_proposed
         three_become_five
-        three_from_one_are_durable_before_the_others_hear_of_it
-        three_from_one_are_durable_before_they_count
         three_with_a_silent_voter_stay_three
-        two_sets_of_voters_without_a_common_member_never_both_commit
+        two_in_a_crash_loop_do_not_vote
         whoever_says_farewell_is_not_waited_for
     }
     merging {
@@ -206,7 +190,6 @@ scripts! {
         voters_unknown_to_all_that_are_left
         what_is_known_to_be_committed_is_continued
         who_left_names_those_that_do_not_vote
-        who_left_voids_no_creation
         who_was_away_waits_for_those_that_came_meanwhile
         who_was_away_while_all_others_left_goes_on
         without_proof_the_group_waits
@@ -246,7 +229,6 @@ scripts! {
         another_state_machine_is_not_given_the_state
         members_with_other_settings_apply_alike
         new_rules_begin_once_all_voters_know_them
-        whoever_was_started_with_another_rule_of_creation_follows
     }
     storage {
         a_command_of_a_rolled_back_run_is_not_taken_for_a_duplicate

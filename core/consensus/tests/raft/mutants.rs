@@ -4,7 +4,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use smalti_base::Mutant;
 use smalti_consensus::Config;
-use smalti_consensus::testing::without_decider;
 
 use crate::script;
 
@@ -79,14 +78,6 @@ const CAUGHT: &[(Mutant, &str)] = &[
     (
         Mutant::PromotedLearnerRefusesVote,
         "election/a_promoted_learner_votes_before_it_knows_of_it",
-    ),
-    (
-        Mutant::ThreeFromOneUnpersisted,
-        "membership/three_from_one_are_durable_before_the_others_hear_of_it",
-    ),
-    (
-        Mutant::ThreeFromOneCounted,
-        "membership/three_from_one_are_durable_before_they_count",
     ),
     (
         Mutant::LearnerNeverStands,
@@ -184,18 +175,6 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "recovery/two_that_recover_at_once",
     ),
     (
-        Mutant::LearnersNotHeard,
-        "forming/nothing_begins_empty_beside_a_learner",
-    ),
-    (
-        Mutant::DeciderAnswersAtOnce,
-        "forming/a_decider_that_has_restarted_listens_first",
-    ),
-    (
-        Mutant::CreatorAloneRecorded,
-        "forming/all_voters_must_be_gone_before_another_creation",
-    ),
-    (
         Mutant::FormerNamesNobody,
         "recovery/who_was_away_waits_for_those_that_came_meanwhile",
     ),
@@ -204,12 +183,40 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "access/a_reader_that_forges_is_not_believed",
     ),
     (
-        Mutant::VotersUnannounced,
-        "forming/a_decider_hears_of_new_voters_first",
+        Mutant::CreationUnconfirmed,
+        "forming/a_new_generation_waits_for_its_confirmation",
+    ),
+    (
+        Mutant::JointCommitByNewVoters,
+        "membership/a_joint_configuration_needs_both_majorities",
+    ),
+    (
+        Mutant::JointElectionByNewVoters,
+        "membership/a_joint_configuration_needs_both_majorities",
+    ),
+    (
+        Mutant::JointReadByNewVoters,
+        "membership/a_joint_configuration_needs_both_majorities",
+    ),
+    (
+        Mutant::TargetUnconfirmed,
+        "membership/the_target_voters_reply_before_they_are_proposed",
+    ),
+    (
+        Mutant::VoteKeptAtShutdown,
+        "membership/a_durable_voter_transfers_its_vote_at_shutdown",
+    ),
+    (
+        Mutant::ReadyBeforeVoting,
+        "membership/a_member_is_not_ready_before_it_votes",
+    ),
+    (
+        Mutant::LastCopyDeleted,
+        "membership/the_last_durable_copy_cannot_leave",
     ),
     (
         Mutant::LeaversNotReplaced,
-        "membership/a_rolling_restart_keeps_the_voters",
+        "membership/leave_of_the_only_voter",
     ),
     (
         Mutant::SilentLeaderNotMissed,
@@ -225,7 +232,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
 fn noticed(name: &str, mutant: Option<Mutant>) -> Option<String> {
     let config = Config {
         mutant,
-        ..without_decider()
+        ..Config::default()
     };
     let run = catch_unwind(AssertUnwindSafe(|| script::run(name, config)));
     match run {
@@ -240,11 +247,16 @@ fn noticed(name: &str, mutant: Option<Mutant>) -> Option<String> {
 
 #[test]
 fn scripts_notice_deliberate_bugs() {
+    let mut missed = Vec::new();
     for (mutant, name) in CAUGHT {
         assert_eq!(noticed(name, None), None, "{name} without a bug");
         let how = noticed(name, Some(*mutant));
-        let how = how.unwrap_or_else(|| panic!("{name} does not notice {mutant:?}"));
+        let Some(how) = how else {
+            missed.push((mutant, name));
+            continue;
+        };
         let lines: Vec<_> = how.lines().take(12).collect();
         println!("{mutant:?}, {name}:\n{}\n", lines.join("\n"));
     }
+    assert!(missed.is_empty(), "undetected bugs: {missed:#?}");
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use smalti_consensus::testing::node_of;
-use smalti_consensus::{Generation, Member, Position};
+use smalti_consensus::{Configuration, Generation, Member, Position};
 
 /// The names that have been given so far.
 #[derive(Default)]
@@ -42,6 +42,16 @@ impl Names {
     pub(crate) fn members<'a>(&self, members: impl IntoIterator<Item = &'a Member>) -> String {
         let names: Vec<_> = members.into_iter().map(|it| self.member(it)).collect();
         names.join(" ")
+    }
+
+    /// Returns the voters, as `n1 n2 n3 => n1 n2 n4` if the configuration is joint.
+    pub(crate) fn voters(&self, configuration: &Configuration) -> String {
+        let old = self.members(configuration.old_voters());
+        if configuration.is_joint() {
+            format!("{old} => {}", self.members(configuration.new_voters()))
+        } else {
+            old
+        }
     }
 
     /// `X` for the first one seen, `Y` for the second.

@@ -6,7 +6,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 
 use smalti_consensus::Config;
-use smalti_consensus::testing::without_decider;
 
 use crate::commands::Interpreter;
 
@@ -161,7 +160,7 @@ fn difference(expected: &str, actual: &str) -> String {
 /// Fails where the trace of a script is not the expected one; writes the present one into the file where the
 /// environment says so.
 pub(crate) fn check(name: &str) {
-    let run = run(name, without_decider());
+    let run = run(name, Config::default());
     if std::env::var_os("SMALTI_REWRITE").is_some() {
         let path = folder().join(format!("{name}.txt"));
         fs::write(path, &run.rewritten).expect("the script can be written");

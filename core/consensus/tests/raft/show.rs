@@ -28,7 +28,6 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::NotLeader { .. } => "notleader",
         Message::ReadIndex { .. } => "readindex",
         Message::ReadIndexReply { .. } => "readreply",
-        Message::Leave => "leave",
         Message::Fetch { .. } => "fetch",
         Message::Fetched { .. } => "fetched",
         Message::Gone { .. } => "gone",
@@ -36,9 +35,6 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::Manifest(_) => "manifest",
         Message::FetchChunk { .. } => "fetchchunk",
         Message::Chunk { .. } => "chunk",
-        Message::Invite { .. } => "invite",
-        Message::Promise { .. } => "promise",
-        Message::Creation(_) => "creation",
         Message::FetchState { .. } => "fetchstate",
         Message::Merge(merge) => match merge {
             Merge::Ask { .. } => "askweight",
@@ -48,7 +44,7 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
             Inquiry::Ask { .. } => "ask",
             Inquiry::Answer { .. } => "answer",
         },
-        Message::Released => "released",
+        Message::Cleared(_) => "cleared",
         Message::Farewell => "farewell",
         Message::AskToStop => "may I stop",
         Message::MayStop => "you may stop",
@@ -64,7 +60,7 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
 }
 
 /// All kinds, for whoever reads commands.
-pub(crate) const KINDS: [&str; 36] = [
+pub(crate) const KINDS: [&str; 32] = [
     "sleep",
     "certificate",
     "askkept",
@@ -84,7 +80,6 @@ pub(crate) const KINDS: [&str; 36] = [
     "notleader",
     "readindex",
     "readreply",
-    "leave",
     "fetch",
     "fetched",
     "gone",
@@ -92,15 +87,12 @@ pub(crate) const KINDS: [&str; 36] = [
     "manifest",
     "fetchchunk",
     "chunk",
-    "invite",
-    "promise",
-    "creation",
     "fetchstate",
     "askweight",
     "weight",
     "ask",
     "answer",
-    "released",
+    "cleared",
 ];
 
 impl Names {
@@ -189,13 +181,7 @@ impl Names {
                 let none = if bytes.is_none() { " none" } else { "" };
                 format!("{kind} {number} of {}{none}", position(*at))
             }
-            Message::Invite { voters, .. } => format!("{kind} {}", self.members(voters)),
-            Message::Creation(genesis) => format!(
-                "{kind} {} by {}: {}",
-                self.generation(Some(&genesis.generation())),
-                self.member(&genesis.creator),
-                self.members(&genesis.voters)
-            ),
+            Message::Cleared(intent) => format!("{kind} {intent:?}"),
             Message::FetchState { above } => {
                 let above = above.map(|above| format!(" above {}", self.weight(&above)));
                 format!("{kind}{}", above.unwrap_or_default())
@@ -212,16 +198,13 @@ impl Names {
             },
             Message::Merge(Merge::Ask { .. })
             | Message::OpenSession { .. }
-            | Message::Leave
             | Message::Schema { .. }
             | Message::Holds { .. }
-            | Message::Released
             | Message::Farewell
             | Message::AskToStop
             | Message::MayStop
             | Message::Sleep { .. }
-            | Message::FetchManifest
-            | Message::Promise { .. } => kind.to_owned(),
+            | Message::FetchManifest => kind.to_owned(),
         }
     }
 
@@ -336,9 +319,10 @@ impl Names {
                 let generation = self.generation(Some(&genesis.generation()));
                 format!("creation {generation}")
             }
+            Payload::Confirmed => "confirmed".to_owned(),
             Payload::Blank => "blank".to_owned(),
             Payload::Configuration(configuration) => {
-                format!("voters {}", self.members(&configuration.voters))
+                format!("voters {}", self.voters(configuration))
             }
             Payload::Open(owner) => format!("open {}", self.member(&owner.member)),
             Payload::Commands(batch) => {
@@ -398,6 +382,7 @@ impl Names {
             }
             Event::Committed(index) => format!("commits {index}"),
             Event::Restored(index) => format!("restores {index}"),
+            Event::LeaveRefused(why) => format!("cannot leave: {why:?}"),
             Event::Voting(true) => "votes".to_owned(),
             Event::Voting(false) => "votes no longer".to_owned(),
             Event::Discarded(given_up) => {
@@ -501,7 +486,7 @@ impl Names {
             status.commit,
             status.applied,
             status.kept_from,
-            self.members(&status.configuration.voters)
+            self.voters(status.configuration)
         )
     }
 }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_consensus::testing::without_decider;
+use smalti_consensus::Config;
 
 use crate::commands::Interpreter;
 
@@ -100,7 +100,7 @@ impl Run {
 fn all_members_go_on_after_any_trouble() {
     for seed in 0..RUNS {
         let mut run = Run {
-            cluster: Interpreter::new(without_decider()),
+            cluster: Interpreter::new(Config::default()),
             rng: ChaCha8Rng::seed_from_u64(seed),
             script: String::new(),
         };

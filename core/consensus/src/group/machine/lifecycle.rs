@@ -6,10 +6,7 @@ use smalti_base::time::Instant;
 use super::GroupMachine;
 use crate::group::held_events::HeldEvents;
 use crate::group::readiness::{Leadership, Readiness};
-use crate::group::shutdown::{Cause, End, Shutdown};
-use crate::{
-    Event, Generation, Index, Output, Role, StateMachine, StopReason, StorageClass, WriteId,
-};
+use crate::{Event, Generation, Index, Output, StateMachine, StopReason, StorageClass, WriteId};
 
 impl<S: StateMachine> GroupMachine<S> {
     // ---- Readiness ----
@@ -19,6 +16,7 @@ impl<S: StateMachine> GroupMachine<S> {
     #[must_use]
     pub fn with_readiness_check(mut self) -> Self {
         self.readiness = Some(Readiness::default());
+        self.group.is_starting = true;
         self
     }
 
@@ -29,7 +27,7 @@ impl<S: StateMachine> GroupMachine<S> {
         // A new leader may not know yet which writes its predecessors have acknowledged.
         let is_confirmed =
             readiness.is_confirmed(leadership) || mutant!(self.group.config, OnlineBeforeLevel);
-        is_confirmed && self.replica.standing().is_confirmed()
+        is_confirmed && !self.group.is_starting && self.replica.standing().is_confirmed()
     }
 
     /// Starts the strong read of the readiness check if one is due, and returns whether it did.
@@ -127,42 +125,14 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Returns whether this member can never return once it has ended.
     #[must_use]
     pub fn ends_permanently(&self) -> bool {
-        self.group.leaving.is_some() || self.group.config.storage == StorageClass::Volatile
+        self.group.departure.is_complete || self.group.config.storage == StorageClass::Volatile
     }
 
     /// Returns whether the stored state must be deleted once this member has ended.
     #[must_use]
     pub fn must_delete_store(&self) -> bool {
         // The other members may treat the departure as proof that this member never votes again.
-        let has_left = self.group.leaving.is_some();
+        let has_left = self.group.departure.is_complete;
         self.is_deleted || (has_left && !mutant!(self.group.config, StoreKeptByWhoLeft))
-    }
-
-    pub(super) fn begin_shutdown(&mut self, now: Instant, cause: Cause, deadline: Instant) {
-        let shutdown = Shutdown { cause, deadline };
-        if !shutdown.overrides(self.shutdown) {
-            return;
-        }
-        self.shutdown = Some(shutdown);
-        if shutdown.is_permanent(self.group.config.storage) {
-            self.group.leave(now);
-        } else {
-            self.group.raft.transfer(&mut self.group.ctx, now);
-        }
-    }
-
-    /// Stops the member if its shutdown is complete or overdue.
-    pub(super) fn finish_shutdown(&mut self, now: Instant) {
-        let group = &mut self.group;
-        let Some(shutdown) = self.shutdown.filter(|_| !group.is_stopped()) else {
-            return;
-        };
-        let (is_leader, has_peers) = (group.role() == Role::Leader, !group.ctx.peers.is_empty());
-        match shutdown.end(now, group.config.storage, is_leader, has_peers) {
-            Some(End::Depart) => group.depart(),
-            Some(End::Stop(Cause::Leave)) => group.stop(StopReason::Left),
-            Some(End::Stop(Cause::ShutDown)) => group.stop(StopReason::ShutDown),
-            None => {}
-        }
     }
 }

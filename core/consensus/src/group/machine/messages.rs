@@ -175,9 +175,8 @@ impl<S: StateMachine> GroupMachine<S> {
                 let index = if is_at_once { Index::ZERO } else { index };
                 self.asking.answered(id, index);
             }
-            Message::Leave => raft.on_leave(ctx, from),
             Message::Farewell => raft.on_farewell(ctx, now, from),
-            Message::Released => group.on_released(from),
+            Message::Cleared(intent) => raft.on_cleared(from, intent),
             Message::AskToStop => group.on_ask_to_stop(now, from),
             Message::MayStop => group.on_may_stop(now),
             Message::Fetch { first, last } => {

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use smalti_base::time::Duration;
 
 use super::Net;
-use crate::testing::without_decider;
 use crate::*;
 
 /// How long a node that leaves may take until the others can go on without it.
@@ -52,7 +51,7 @@ impl Case {
     fn new(members: usize, observers: usize, storage: StorageClass) -> Self {
         let config = Config {
             storage,
-            ..without_decider()
+            ..Config::default()
         };
         let mut cluster = Net::new(members, config);
         let observers = members..members + observers;
@@ -106,30 +105,34 @@ impl Case {
         let Some(status) = self.status(n) else {
             return false;
         };
-        let voters = &status.configuration.voters;
-        let lives = |voter: &&Member| {
+        let lives = |voter: &Member| {
             let mut present = self.present().filter(|other| *other != n);
-            present.any(|other| self.status(other).is_some_and(|it| it.me == **voter))
+            present.any(|other| self.status(other).is_some_and(|it| it.me == *voter))
         };
-        voters.iter().filter(lives).count() >= status.configuration.majority()
+        status.configuration.is_quorum(lives)
     }
 
     fn begin(&mut self, n: usize, kind: Kind) {
         if kind == Kind::IsKilled {
             self.remove(n);
         } else {
-            self.cluster.input(n, Input::Leave);
+            let deadline = self.cluster.now + WINDOW;
+            self.cluster.input(n, Input::LeaveBy(deadline));
         }
     }
 
-    /// Waits until the node has gone.
+    /// Waits until the node has gone, or its request to leave has been refused.
     fn finish(&mut self, n: usize, kind: Kind) {
         let until = self.cluster.now + WINDOW;
         while self.status(n).is_some() && self.cluster.now < until {
             self.cluster.run(Duration::from_millis(50));
         }
         if self.status(n).is_some() {
-            self.cluster.input(n, Input::Depart);
+            // Only a durable voter stays, if another one is dead or no member can take its data.
+            let voters = self.status(n).unwrap().configuration.voters.len();
+            assert!(self.cluster.config.storage == StorageClass::Durable && self.votes(n));
+            assert!(voters == 1 || !self.can_die(n));
+            return;
         }
         // What it has said last arrives.
         self.cluster.run(Duration::from_millis(1));

@@ -13,7 +13,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::{hello, incarnation};
 use crate::group::GroupMachine;
-use crate::testing::{Boot, FrozenList, List, without_decider};
+use crate::testing::{Boot, FrozenList, List};
 use crate::*;
 
 const ME: PeerId = PeerId::from_bytes([1; 32]);
@@ -80,7 +80,7 @@ type Subject = Driver<GroupMachine<State>>;
 fn start(storage: StorageClass) -> Subject {
     let config = Config {
         storage,
-        ..without_decider()
+        ..Config::default()
     };
     let rng = ChaCha8Rng::seed_from_u64(1);
     let boot = Boot::new(GroupId::named("test"), ME, config, State::default(), rng);
@@ -106,7 +106,12 @@ fn follower() -> (Subject, Vec<Output>) {
             ..Configuration::default()
         }),
     };
-    let outputs = receive(&mut subject, A, append(vec![entry], false));
+    let confirmed = Entry {
+        term: Term(1),
+        index: Index(2),
+        payload: Payload::Confirmed,
+    };
+    let outputs = receive(&mut subject, A, append(vec![entry, confirmed], false));
     (subject, outputs)
 }
 
@@ -114,7 +119,6 @@ fn meet(subject: &mut Subject, peer: PeerId, generation: Generation) -> Vec<Outp
     let mut outputs = subject.input(Input::Bonded(peer));
     let mut hello = hello();
     hello.terms.storage = subject.machine.config().storage;
-    hello.terms.creation = subject.machine.config().creation;
     let mut envelope = envelope(subject, peer, Message::Hello(Box::new(hello)));
     envelope.generation = Some(generation);
     outputs.extend(subject.input(Input::Message(peer, envelope)));
@@ -167,7 +171,7 @@ fn append(entries: Vec<Entry>, can_wait: bool) -> Message {
         term: Term(1),
         previous: Position::ZERO,
         entries,
-        commit: Index(1),
+        commit: Index(2),
         kept_from: Index(1),
         round: 1,
         can_wait,
@@ -175,7 +179,7 @@ fn append(entries: Vec<Entry>, can_wait: bool) -> Message {
 }
 
 #[test]
-fn a_follower_is_ready_once_its_own_strong_read_completes() {
+fn a_follower_is_ready_once_its_strong_read_completes_and_the_leader_clears_it() {
     let (mut subject, outputs) = follower();
     let id = messages(outputs).into_iter().find_map(|sent| match sent {
         (A, Message::ReadIndex { id }) => Some(id),
@@ -185,6 +189,8 @@ fn a_follower_is_ready_once_its_own_strong_read_completes() {
     let (id, index) = (id.unwrap(), Index(1));
     let outputs = receive(&mut subject, A, Message::ReadIndexReply { id, index });
     assert!(outputs.is_empty(), "the read is internal: {outputs:?}");
+    assert!(!subject.machine.status().is_ready);
+    receive(&mut subject, A, Message::Cleared(Intent::Starting));
     assert!(subject.machine.status().is_ready);
     receive(&mut subject, A, Message::Farewell);
     assert!(!subject.machine.status().is_ready);
@@ -222,7 +228,9 @@ fn an_in_memory_voter_that_is_not_released_departs_at_the_deadline() {
     assert_eq!(subject.now, deadline);
     assert_eq!(stop_reason(&outputs), Some(StopReason::Left));
     let sent = messages(outputs);
-    assert!(sent.contains(&(A, Message::Leave)) && sent.contains(&(B, Message::Farewell)));
+    let leaves =
+        |it: &_| matches!(it, (A, Message::Hello(hello)) if hello.intent == Intent::Leaving);
+    assert!(sent.iter().any(leaves) && sent.contains(&(B, Message::Farewell)));
     assert!(subject.machine.ends_permanently());
 }
 
@@ -311,10 +319,9 @@ fn a_reply_can_wait_only_if_its_append_can() {
 #[test]
 fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
     let mut subject = start(StorageClass::Volatile);
-    while subject.machine.status().role != Role::Leader {
-        next_timeout(&mut subject);
-    }
+    subject.input(Input::Create(Creation::default()));
     let generation = subject.machine.status().generation.unwrap();
+    subject.input(Input::Confirm(generation));
     let outputs = meet(&mut subject, A, generation);
     assert!(!acknowledge(&mut subject, outputs).contains(&true));
     let (idle_at, mut can_wait) = (subject.now + 5 * SECOND, Vec::new());

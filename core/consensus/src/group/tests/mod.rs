@@ -17,9 +17,7 @@ use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 
 use super::GroupMachine;
-use crate::testing::{
-    Boot, Cluster, Expected, Harness, Hooks, Ledger, List, Members, peer, without_decider,
-};
+use crate::testing::{Boot, Cluster, Expected, Harness, Hooks, Ledger, List, Members, peer};
 use crate::*;
 
 /// The calls and reads that have completed.
@@ -46,10 +44,7 @@ struct Net {
 
 impl Net {
     fn new(count: usize, config: Config) -> Self {
-        let expected = Expected {
-            is_one: false,
-            is_canonical: true,
-        };
+        let expected = Expected { is_canonical: true };
         let harness = Harness::new(expected, Members::Compatible);
         let mut net = Self {
             cluster: Cluster::new(harness, Results::default()),
@@ -134,7 +129,7 @@ fn boot(node: usize, config: Config, seed: u64) -> Boot<List> {
 
 /// Returns a member with an empty disk.
 fn single() -> Single {
-    let machine = boot(0, without_decider(), 1).build(Instant::ZERO, None);
+    let machine = boot(0, Config::default(), 1).build(Instant::ZERO, None);
     Driver::new(machine.unwrap(), Instant::ZERO)
 }
 
@@ -191,13 +186,13 @@ fn hello() -> Hello {
         terms: Terms::default(),
         patience: Duration::ZERO,
         preference: LeadershipPreference::Normal,
+        intent: Intent::Running,
         ping: 1,
         pong: 0,
         awaits_answer: true,
         runs: Runs::NONE,
         recovered: Index::ZERO,
         leader: None,
-        left: None,
         sealed: None,
         succeeds: None,
         commit: Index::ZERO,

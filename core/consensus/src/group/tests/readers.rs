@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 use smalti_base::Machine;
-use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::Duration;
 
-use super::{Single, blank, envelope, hear_in, hello, incarnation, position, single};
+use super::{Single, blank, envelope, hear_in, hello, position, single};
 use crate::common::access;
-use crate::testing::without_decider;
 use crate::*;
 
 const READER: PeerId = PeerId::from_bytes([2; 32]);
@@ -28,7 +27,8 @@ fn candidate(reads: bool) -> Single {
 fn leader() -> Single {
     let mut case = candidate(false);
     introduce(&mut case, READER, hello());
-    case.advance(Duration::from_secs(20));
+    case.input(Input::Create(Creation::default()));
+    case.input(Input::Confirm(case.machine.status().generation.unwrap()));
     assert_eq!(case.machine.status().role, Role::Leader);
     introduce(&mut case, READER, Hello { ping: 2, ..hello() });
     case
@@ -50,13 +50,6 @@ fn hear(case: &mut Single, peer: PeerId, message: Message) -> Vec<Output> {
 /// Describes the observable state of a member.
 fn shown(case: &Single) -> String {
     format!("{:?} {:?}", case.machine.status(), case.machine.state())
-}
-
-fn member(peer: PeerId) -> Member {
-    Member {
-        peer,
-        incarnation: incarnation(peer),
-    }
 }
 
 /// One of each that is not for readers to say, as such a one would choose it.
@@ -133,20 +126,6 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
             number: 0,
             bytes: Some(Bytes::from_static(b"anything")),
         },
-        Message::Invite {
-            round: 1,
-            voters: vec![victim.me, member(READER)],
-        },
-        Message::Promise { round: 1 },
-        Message::Creation(Box::new(Genesis {
-            rules: Rules::default(),
-            group: GroupId::from("test"),
-            nonce: [1; 32],
-            creator: member(READER),
-            voters: vec![victim.me, member(READER)],
-            expected: 0,
-            parent: None,
-        })),
         Message::Merge(Merge::Ask { round: 1 }),
         Message::Merge(Merge::Weight {
             round: 1,
@@ -278,10 +257,6 @@ fn a_reader_is_served_and_its_word_on_terms_does_not_count() {
         answers(said)[..],
         [Message::Chunk { bytes: None, .. }]
     ));
-    assert_eq!(
-        answers(hear(&mut case, READER, Message::Leave)),
-        [Message::Released]
-    );
     // A writer with such a term would depose the leader.
     let reply = Message::AppendReply(AppendReply {
         term: Term(1_000),
@@ -302,7 +277,6 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
     let mut lie = Hello {
         ping: 3,
         commit: Index(1_000),
-        left: Some(ours),
         sealed: Some(seal(ours)),
         succeeds: Some(ours),
         ..hello()
@@ -327,10 +301,9 @@ fn what_a_reader_says_of_the_group_sends_nobody_anywhere() {
 
     // A candidate neither joins what a reader speaks of, nor waits for it.
     let mut case = candidate(false);
-    lie.left = None;
     introduce_in(&mut case, READER, lie, Some(ELSEWHERE));
     assert_eq!(case.machine.status().generation, None);
-    case.advance(without_decider().bootstrap_delay);
+    case.input(Input::Create(Creation::default()));
     let joined = case.machine.status().generation;
     assert!(joined.is_some_and(|joined| joined != ELSEWHERE));
     // But what a writer speaks of.

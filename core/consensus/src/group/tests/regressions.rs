@@ -4,12 +4,11 @@ use smalti_base::Machine;
 use smalti_base::time::Duration;
 
 use super::Net;
-use crate::testing::without_decider;
 use crate::*;
 
 #[test]
 fn a_peer_that_has_forgotten_who_we_are_is_told_again() {
-    let mut cluster = Net::new(3, without_decider());
+    let mut cluster = Net::new(3, Config::default());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
     let other = (leader + 1) % 3;
@@ -23,7 +22,7 @@ fn a_peer_that_has_forgotten_who_we_are_is_told_again() {
 
 #[test]
 fn a_leader_that_hands_over_waits_with_its_own_commands() {
-    let mut cluster = Net::new(3, without_decider());
+    let mut cluster = Net::new(3, Config::default());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
     cluster.execute(leader, 1);
@@ -49,32 +48,11 @@ fn a_leader_that_hands_over_waits_with_its_own_commands() {
 }
 
 #[test]
-fn what_as_many_as_expected_have_accepted_needs_no_more_than_a_majority() {
-    let config = Config {
-        storage: StorageClass::Durable,
-        creation: CreationRule::Expect(3),
-        ..without_decider()
-    };
-    let mut cluster = Net::new(3, config);
-    cluster.run(Duration::from_secs(5));
-    cluster.execute(0, 1);
-    cluster.run(Duration::from_secs(1));
-    assert_eq!(cluster.hooks.calls.len(), 1, "{:?}", cluster.hooks.calls);
-    // All crash, and one of them for good.
-    (0..3).for_each(|n| cluster.crash(n, 0));
-    (0..2).for_each(|n| cluster.join(n, 10 + n as u64));
-    cluster.run(Duration::from_secs(10));
-    cluster.execute(0, 2);
-    cluster.run(Duration::from_secs(2));
-    assert_eq!(cluster.hooks.calls.len(), 2, "{:?}", cluster.hooks.calls);
-}
-
-#[test]
 fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
     let config = Config {
-        snapshot_interval: 7,
+        snapshot_interval: 10,
         log_window: 0,
-        ..without_decider()
+        ..Config::default()
     };
     let mut cluster = Net::new(3, config);
     cluster.run(Duration::from_secs(5));
@@ -111,7 +89,7 @@ fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
 
 #[test]
 fn a_member_that_has_left_says_nothing_more() {
-    let mut cluster = Net::new(4, without_decider());
+    let mut cluster = Net::new(4, Config::default());
     cluster.run(Duration::from_secs(5));
     let leader = cluster.leader().unwrap();
     let leaver = (leader + 1) % 4;

@@ -4,7 +4,6 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Duration;
 
 use super::{Net, envelope, hear_in, hello, single};
-use crate::testing::without_decider;
 use crate::*;
 
 /// Pairs that are not connected, by their places.
@@ -20,13 +19,17 @@ const NETWORKS: [(&str, usize, Cuts); 6] = [
         &[(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)],
     ),
     ("two halves of five", 5, &[(0, 3), (0, 4), (1, 3), (1, 4)]),
-    ("a star of four", 4, &[(1, 2), (1, 3), (2, 3)]),
+    (
+        "a star of five",
+        5,
+        &[(1, 2), (1, 3), (1, 4), (2, 3), (2, 4), (3, 4)],
+    ),
     ("one pair apart", 5, &[(1, 4)]),
 ];
 
 /// Lets `cuts` come true among members whose places are turned by `turn`, and has each write and read.
 fn all_go_on(name: &str, count: usize, cuts: Cuts, turn: usize) {
-    let mut cluster = Net::new(count, without_decider());
+    let mut cluster = Net::new(count, Config::default());
     cluster.run(Duration::from_secs(8));
     let place = |it: usize| (it + turn) % count;
     for (one, other) in cuts.iter().map(|(one, other)| (place(*one), place(*other))) {
@@ -138,7 +141,7 @@ fn messages_are_passed_on_between_a_leader_and_who_is_connected() {
     });
     let to = |n| Relay::To(id(n));
     let as_of = |to, from| Some((id(to), Some(Relay::From(id(from)))));
-    let (soon, late) = (Duration::ZERO, without_decider().election_timeout);
+    let (soon, late) = (Duration::ZERO, Config::default().election_timeout);
     let cases = [
         (
             FOLLOWER,

@@ -3,7 +3,6 @@
 use smalti_base::time::Duration;
 
 use super::Net;
-use crate::testing::without_decider;
 use crate::*;
 
 #[test]
@@ -11,7 +10,7 @@ fn three_create_a_group_and_agree() {
     for storage in [StorageClass::Volatile, StorageClass::Durable] {
         let config = Config {
             storage,
-            ..without_decider()
+            ..Config::default()
         };
         let mut cluster = Net::new(3, config);
         cluster.run(Duration::from_secs(5));
@@ -36,7 +35,7 @@ fn a_dead_leader_is_replaced_and_a_late_node_catches_up() {
         Config {
             snapshot_interval: 100,
             log_window: 10,
-            ..without_decider()
+            ..Config::default()
         },
     );
     cluster.run(Duration::from_secs(5));

@@ -277,7 +277,7 @@ impl CatchUp {
                     next == Index(1) && genesis.generation() == self.generation
                 }
                 Payload::Commands(batch) => batch.is_sound(),
-                Payload::Configuration(configuration) => !configuration.voters.is_empty(),
+                Payload::Configuration(configuration) => configuration.is_sound(),
                 Payload::Blank
                 | Payload::Confirmed
                 | Payload::Open(_)

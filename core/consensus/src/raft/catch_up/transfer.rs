@@ -7,7 +7,7 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Instant;
 
 use super::sources::{Asked, CHUNK_REQUESTS_MAX, Pick, Sources};
-use crate::{Generation, Index, Manifest, Position, Snapshot, VOTERS_MAX, chunk_digest};
+use crate::{Generation, Index, Manifest, Position, Snapshot, chunk_digest};
 
 /// The most chunks of a snapshot.
 pub(crate) const CHUNKS_MAX: usize = 65_536;
@@ -290,10 +290,9 @@ fn choose(
 pub(crate) struct Dishonest;
 
 fn is_sound(manifest: &Manifest, generation: Generation) -> bool {
-    let voters = manifest.configuration.voters.len();
     manifest.generation == generation
         && manifest.position.index <= INDEX_MAX
         && manifest.configured_at <= manifest.position.index
-        && (1..=VOTERS_MAX + 1).contains(&voters)
+        && manifest.configuration.is_sound()
         && (1..=CHUNKS_MAX).contains(&manifest.chunks.len())
 }

@@ -1,14 +1,12 @@
-//! Records the outputs of the members as text, and connects them to the bootstrap coordinator.
+//! Records the outputs of the members as text.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use smalti_base::time::Instant;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{Hooks, Ledger, List, Packet, node_of};
-use smalti_consensus::{CommandsBuilder, Event, Input, Kept, Message, Outcome, Output, Payload};
+use smalti_consensus::{CommandsBuilder, Event, Kept, Message, Outcome, Output, Payload};
 
-use super::deciding::Deciding;
 use crate::names::{Names, name};
 use crate::show::{list, text};
 
@@ -37,7 +35,6 @@ pub(super) struct Trace {
     pub(super) stalled: BTreeSet<usize>,
     /// Nodes that serve forged state.
     pub(super) forgers: BTreeSet<usize>,
-    pub(super) deciding: Deciding,
 }
 
 impl Trace {
@@ -50,8 +47,7 @@ impl Trace {
 }
 
 impl Hooks<List> for Trace {
-    fn step(&mut self, now: Instant, machine: &GroupMachine<List>) {
-        self.deciding.now = now;
+    fn step(&mut self, machine: &GroupMachine<List>) {
         self.names.born(machine.status().me);
     }
 
@@ -60,10 +56,7 @@ impl Hooks<List> for Trace {
         self.names.born(member);
         let me = self.names.member(&member);
         let (detail, line) = match output {
-            Output::Send(..) => return,
-            Output::State(statement) => {
-                return self.states(node_of(&member.peer), statement.clone());
-            }
+            Output::Send(..) | Output::Claim(_) => return,
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
                     if let Outcome::Applied(version, _) = &outcome {
@@ -114,10 +107,6 @@ impl Hooks<List> for Trace {
 
     fn syncs_immediately(&self, node: usize) -> bool {
         !self.stalled.contains(&node)
-    }
-
-    fn poll_input(&mut self) -> Option<(usize, Input)> {
-        self.next_answer()
     }
 }
 

@@ -58,8 +58,8 @@ fn genesis() -> Genesis {
         group: GroupId::named("catch-up"),
         nonce: [7; 32],
         creator: member(1),
-        voters: vec![member(1), member(2), member(3)],
-        expected: 0,
+        epoch: 0,
+        created_at: smalti_base::time::WallTime::default(),
         parent: None,
     }
 }
@@ -109,8 +109,8 @@ pub(crate) fn snapshot(index: u64, chunks: u32, flavour: Option<u8>) -> Snapshot
             generation: generation(),
             position: entry(index).position(),
             configuration: Configuration {
-                voters: genesis().voters.into_iter().collect(),
-                demotions: BTreeMap::new(),
+                voters: [1, 2, 3].map(member).into(),
+                ..Configuration::default()
             },
             configured_at: Index(1),
             chunks: chunks.iter().map(|chunk| chunk_digest(chunk)).collect(),

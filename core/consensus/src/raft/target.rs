@@ -1,0 +1,165 @@
+//! Computes the set of voters that a leader wants.
+
+use std::collections::BTreeSet;
+
+use smalti_base::mutant;
+
+use crate::common::is_majority;
+use crate::{Config, Member, StorageClass};
+
+/// The claim of a member to a vote. Lower ranks get the seats first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    /// A healthy voter. It may have been unreachable for a short time.
+    Voter,
+    /// A learner that is caught up.
+    Learner,
+    /// A learner that is caught up, but was demoted recently.
+    OnProbation,
+    /// A durable voter that is shutting down.
+    Stopping,
+    /// A voter that has been unreachable for a long time, or whose node has a new incarnation.
+    Failed,
+    /// A voter that was rolled back, needs a snapshot, or no longer wants to vote.
+    Unfit,
+    /// A voter that leaves permanently.
+    Leaving,
+}
+
+/// A voter, or a learner that could vote.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Contender {
+    pub(super) member: Member,
+    pub(super) rank: Rank,
+    pub(super) is_reachable: bool,
+}
+
+/// Returns the voters that the group should have, or `None` if a majority of them would be
+/// unreachable. Of equal `contenders`, the earlier ones are preferred.
+pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<BTreeSet<Member>> {
+    let has_leavers = contenders.iter().any(|it| it.rank == Rank::Leaving);
+    if has_leavers && mutant!(config, LeaversNotReplaced) {
+        contenders.retain(|it| it.rank != Rank::Learner);
+    }
+    contenders.sort_by_key(|it| (it.rank, !it.is_reachable));
+    let size = size(config, &contenders);
+    let reachable = contenders.iter().filter(|it| it.is_reachable);
+    let reachable: BTreeSet<Member> = reachable.map(|it| it.member).collect();
+    let seated = contenders.iter().take(size).map(|it| it.member);
+    let mut target: BTreeSet<Member> = seated.collect();
+    if !is_majority(target.iter(), |it| reachable.contains(it)) {
+        // An in-memory member that shuts down cannot be refused, and would take the quorum with it.
+        // A durable group keeps its unreachable voters, because they store copies of the data.
+        if !has_leavers || config.storage == StorageClass::Durable {
+            return None;
+        }
+        target.retain(|it| reachable.contains(it));
+    }
+    (!target.is_empty()).then_some(target)
+}
+
+/// Returns the number of seats.
+fn size(config: &Config, contenders: &[Contender]) -> usize {
+    let count = |test: &dyn Fn(&Contender) -> bool| contenders.iter().filter(|it| test(it)).count();
+    let up_to = |rank: Rank| count(&|it| it.rank <= rank);
+    let healthy = |rank: Rank| count(&|it| it.rank <= rank && it.is_reachable);
+    // An even number of voters tolerates no more failures than the odd number below it.
+    let odd = |count: usize| count.saturating_sub(1) | 1;
+    let max = config.max_voters as usize;
+
+    let voters = count(&|it| !matches!(it.rank, Rank::Learner | Rank::OnProbation));
+    // Seats are added in pairs, and only if healthy members fill all of them. A single short-lived
+    // member would otherwise stop a group of one (schedule H15b). Probation keeps members that fail
+    // repeatedly from enlarging the quorum (schedule H16).
+    let filled = healthy(Rank::Learner).max(healthy(Rank::OnProbation).min(3));
+    let grown = odd(filled.min(max));
+    // Seats are removed in pairs once both voters have failed. Three voters remain three, because a
+    // majority of two is also two, and the third voter may return (schedule H15).
+    let needed = (up_to(Rank::Stopping) | 1).max(3);
+    let mut size = voters.min(needed).min(max).min(up_to(Rank::Unfit));
+    if mutant!(config, ThreeDemotedToTwo) {
+        size = size.min(up_to(Rank::Stopping));
+    }
+    if size > 2 {
+        size = odd(size);
+    }
+    // If all voters leave, one of them remains.
+    size.max(grown)
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::{Incarnation, PeerId};
+
+    use super::*;
+
+    /// Returns the seated contenders. Each letter is the initial of a rank (`G` for leaving, `P`
+    /// for probation), in lower case if the member is unreachable.
+    fn seated(storage: StorageClass, letters: &str) -> Option<String> {
+        let contender = |(n, letter): (u8, char)| Contender {
+            member: Member {
+                peer: PeerId::from_bytes([n; 32]),
+                incarnation: Incarnation::from_bytes([n; 16]),
+            },
+            rank: match letter.to_ascii_uppercase() {
+                'V' => Rank::Voter,
+                'L' => Rank::Learner,
+                'P' => Rank::OnProbation,
+                'S' => Rank::Stopping,
+                'F' => Rank::Failed,
+                'U' => Rank::Unfit,
+                _ => Rank::Leaving,
+            },
+            is_reachable: letter.is_uppercase(),
+        };
+        let config = Config {
+            storage,
+            ..Config::default()
+        };
+        let contenders = (0..).zip(letters.chars()).map(contender).collect();
+        let letter = |it: &Member| char::from(letters.as_bytes()[it.peer.as_bytes()[0] as usize]);
+        Some(target(&config, contenders)?.iter().map(letter).collect())
+    }
+
+    #[test]
+    fn seats_follow_the_ranks() {
+        for (contenders, expected) in [
+            ("VL", "V"),
+            ("VLL", "VLL"),
+            ("VPP", "VPP"),
+            ("VLLLLL", "VLLLL"),
+            ("VVL", "VVL"),
+            ("VVVL", "VVV"),
+            ("VVVLP", "VVV"),
+            ("VVvLL", "VVv"),
+            ("VVf", "VVf"),
+            ("VVfP", "VVP"),
+            ("VUfL", "VfL"),
+            ("VVVVf", "VVVVf"),
+            ("VVVff", "VVV"),
+            ("VVVffL", "VVVfL"),
+            ("VVVSS", "VVVSS"),
+            ("SSSLLL", "LLL"),
+            ("VSS", "VSS"),
+            ("VVG", "VV"),
+            ("VVGL", "VVL"),
+            ("VvVVG", "VVV"),
+            ("GL", "L"),
+            ("GGG", "G"),
+        ] {
+            for storage in [StorageClass::Volatile, StorageClass::Durable] {
+                let seated = seated(storage, contenders);
+                assert_eq!(seated.as_deref(), Some(expected), "{contenders}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_an_in_memory_group_drops_an_unreachable_voter_to_release_another() {
+        for contenders in ["VvG", "VfG"] {
+            assert_eq!(seated(StorageClass::Durable, contenders), None);
+            let seated = seated(StorageClass::Volatile, contenders);
+            assert_eq!(seated.as_deref(), Some("V"));
+        }
+    }
+}
