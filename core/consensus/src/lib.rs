@@ -5,6 +5,7 @@
 //! | [`group`] | A node's membership in one group. Drivers run [`GroupMachine`](group::GroupMachine). |
 //! | `replica` | Applies the log to the application's state machine, with exactly-once sessions. |
 //! | [`raft`] | Elections, log replication, membership changes and catch-up. |
+//! | [`creation`] | Creates each group once, through a quorum of the bootstrap peers. |
 //! | [`bonds`], [`keys`] | Authenticated connections between members, and the keys of a group. |
 //! | `testing` | The test kit, if the `testing` feature is enabled. |
 //!
@@ -14,6 +15,7 @@
 
 pub mod bonds;
 mod common;
+pub mod creation;
 pub mod group;
 pub mod keys;
 pub mod raft;

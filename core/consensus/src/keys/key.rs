@@ -4,14 +4,11 @@ use std::fmt;
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use rand::Rng;
-use smalti_base::id::{Digest, GroupId, hex};
+use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, GroupId, PeerId, SecretKey, Signature, hex};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::WriteVerifier;
-
-/// What the value that stands for a key in its group's id is derived for. It proves nothing: that takes another
-/// value of the key.
-const PUBLIC: &str = "smalti 1 public value of a group key";
 
 /// What the members of a group share and nobody else knows: 32 bytes. Erased from memory when dropped, never
 /// shown by `Debug`, never sent.
@@ -77,15 +74,45 @@ impl GroupKey {
     /// It is public, and two groups of one key cannot be told to have it in common.
     #[must_use]
     pub fn group_id(&self, writers: Option<&WriteVerifier>) -> GroupId {
-        let public = self.derive(PUBLIC);
-        let mut parts: Vec<&[u8]> = vec![&public[..]];
-        parts.extend(writers.map(|writers| &writers.as_bytes()[..]));
-        Digest::of("group id 2", &parts).into()
+        self.public_key(writers).group_id()
+    }
+
+    /// Returns the key that verifies the signatures of the group's writers.
+    pub(crate) fn public_key(&self, writers: Option<&WriteVerifier>) -> PublicKey {
+        let key = writers.map_or_else(|| *self.signer().peer_id().as_bytes(), |it| *it.as_bytes());
+        let secret = self.derive("smalti 1 salt of a group id");
+        let salt = Digest::of("smalti group salt", &[&secret[..], &key]);
+        PublicKey { key, salt }
+    }
+
+    /// Returns the signing key of the writers of a group that has no write key.
+    pub(crate) fn signer(&self) -> SecretKey {
+        SecretKey::from_bytes(*self.derive("smalti 1 signing key of a group"))
     }
 
     /// A value for `purpose` that tells nothing of the key, nor of the value for any other purpose.
     pub(crate) fn derive(&self, purpose: &str) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(blake3::derive_key(purpose, &self.0))
+    }
+}
+
+/// The public key of a group's writers. The group id commits to this key, so a node that knows only
+/// the id can verify signatures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PublicKey {
+    key: [u8; 32],
+    /// Distinguishes groups that share a write key.
+    salt: Digest,
+}
+
+impl PublicKey {
+    pub(crate) fn group_id(&self) -> GroupId {
+        Digest::of("group id 3", &[&self.key, self.salt.as_bytes()]).into()
+    }
+
+    pub(crate) fn verify(&self, message: &[u8], signature: &Signature) -> bool {
+        let key = PeerId::from_bytes(self.key);
+        key.verify(message, signature).is_ok()
     }
 }
 

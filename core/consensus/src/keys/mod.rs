@@ -4,4 +4,5 @@ mod key;
 mod write_key;
 
 pub use key::GroupKey;
+pub(crate) use key::PublicKey;
 pub use write_key::{WriteAccess, WriteKey, WriteKeyMismatch, WriteVerifier};

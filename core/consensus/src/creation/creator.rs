@@ -1,0 +1,420 @@
+//! Creates, confirms and deletes one group through the bootstrap quorum.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use rand_chacha::ChaCha8Rng;
+use rand::RngExt;
+use smalti_base::backoff::Backoff;
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::{Duration, Instant};
+
+use super::FAILURE_TIMEOUT;
+use super::io::{Config, GroupInput, GroupOutput, GroupSettings};
+use super::messages::{Attempt, Obstacle, Stage, Statement, View};
+use super::peers::Peers;
+use super::proof::{Credential, Tombstone, Tombstones};
+use super::waiting::Waiting;
+use crate::{Claim, Generation, Registration, StorageClass, Unconfirmed};
+
+/// The upper limit of the random delay after concurrent attempts have refused each other.
+const RETRY: Backoff = Backoff::exponential(Duration::from_millis(40), Duration::from_secs(3));
+/// The time for the replies to an attempt, and again for writing the genesis entry.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a candidate tries to reach members that only the catalog lists.
+const ADVERTISED_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a candidate tries to fetch certified state from readers.
+const READERS_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a recovered generation waits for the bootstrap quorum.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+enum Phase {
+    /// No attempt begins before this instant.
+    Idle(Instant),
+    Attempting {
+        versions: BTreeMap<PeerId, u64>,
+        accepted: BTreeSet<PeerId>,
+        until: Instant,
+    },
+    /// The group's state machine is writing the genesis entry.
+    Creating(Instant),
+}
+
+/// An operator's creation, which needs no quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Forced {
+    Restoring,
+    Complete,
+}
+
+#[derive(Debug)]
+enum Deletion {
+    Requested,
+    Sent(Tombstone),
+}
+
+#[derive(Debug)]
+pub(super) struct Creator {
+    group: GroupId,
+    settings: GroupSettings,
+    credential: Option<Credential>,
+    claim: Claim,
+    /// When the node became a candidate or an unconfirmed member.
+    since: Instant,
+    phase: Phase,
+    failures: u32,
+    /// The sequence of the current statement, or `None` if the statement has yet to be sent.
+    pub(super) sequence: Option<u64>,
+    /// The latest reply of each registrar to the current statement.
+    views: BTreeMap<PeerId, View>,
+    tombstones: Tombstones,
+    is_advertised: bool,
+    was_registered: bool,
+    is_confirmed: bool,
+    forced: Option<Forced>,
+    deletion: Option<Deletion>,
+    waiting: Option<Waiting>,
+    pub(super) outputs: VecDeque<GroupOutput>,
+}
+
+impl Creator {
+    pub(super) fn new(now: Instant, config: &Config, group: GroupId, settings: GroupSettings) -> Self {
+        Self {
+            group,
+            credential: settings.prover.credential(config.local, config.incarnation),
+            settings,
+            claim: Claim::None,
+            since: now,
+            phase: Phase::Idle(now),
+            failures: 0,
+            sequence: None,
+            views: BTreeMap::new(),
+            tombstones: Tombstones::default(),
+            is_advertised: false,
+            was_registered: false,
+            is_confirmed: false,
+            forced: None,
+            deletion: None,
+            waiting: None,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Returns the current statement for `registrar`.
+    pub(super) fn statement(&self, registrar: &PeerId) -> Option<Statement> {
+        let attempt = match &self.phase {
+            Phase::Idle(_) => None,
+            Phase::Attempting { versions, .. } => Some(versions.get(registrar).copied()),
+            Phase::Creating(_) => Some(None),
+        };
+        let mut tombstones = self.tombstones.clone();
+        if let Some(Deletion::Sent(tombstone)) = &self.deletion {
+            tombstones.insert(self.group, tombstone);
+        }
+        Some(Statement {
+            sequence: self.sequence?,
+            storage: self.settings.storage,
+            claim: self.claim.clone(),
+            attempt: attempt.map(|version| Attempt { version }),
+            credential: self.credential,
+            tombstones,
+        })
+    }
+
+    /// Replaces the statement, which withdraws an attempt that has not succeeded.
+    fn restate(&mut self, phase: Phase) {
+        self.phase = phase;
+        self.sequence = None;
+        self.views.clear();
+    }
+
+    // ---- Inputs ----
+
+    pub(super) fn handle(&mut self, now: Instant, input: GroupInput) {
+        match input {
+            GroupInput::Claim(claim) => {
+                let is_member = |claim: &Claim| matches!(claim, Claim::Member(_));
+                // A candidate is briefly unable to create the group whenever it queries a reader.
+                if is_member(&claim) || is_member(&self.claim) {
+                    self.since = now;
+                }
+                self.was_registered |= is_member(&claim);
+                self.forced = self.forced.filter(|_| is_member(&claim) && !is_member(&self.claim));
+                (self.claim, self.is_confirmed) = (claim, false);
+                self.restate(Phase::Idle(now));
+            }
+            GroupInput::Advertised(is_advertised) => {
+                self.is_advertised = is_advertised;
+                self.was_registered |= is_advertised;
+            }
+            GroupInput::Admitted => self.settings.needs_ticket = false,
+            GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate { .. }) => {
+                let known = self.registered().map(|(epoch, _)| epoch);
+                let epoch = known.max(self.tombstones.epoch()).unwrap_or(0).saturating_add(1);
+                self.forced = Some(if is_restore { Forced::Restoring } else { Forced::Complete });
+                self.restate(Phase::Creating(now + ATTEMPT_TIMEOUT));
+                self.outputs.push_back(GroupOutput::Create { epoch, is_restore });
+            }
+            GroupInput::Force { .. } => {}
+            GroupInput::Restored => self.forced = self.forced.map(|_| Forced::Complete),
+            GroupInput::Delete => drop(self.deletion.get_or_insert(Deletion::Requested)),
+        }
+    }
+
+    pub(super) fn receive(&mut self, now: Instant, registrar: PeerId, view: View) {
+        if Some(view.sequence) != self.sequence {
+            return;
+        }
+        // The member that deletes the group must keep running until a quorum has its tombstone.
+        if self.deletion.is_none() && self.tombstones.merge(self.group, &view.tombstones) {
+            return self.report_deleted(now);
+        }
+        self.was_registered |= matches!(view.obstacle, Some(Obstacle::Registered { .. }));
+        self.views.insert(registrar, view);
+    }
+
+    /// Forgets what a registrar has reported on an earlier link, because it may have restarted.
+    pub(super) fn forget(&mut self, registrar: &PeerId) {
+        self.views.remove(registrar);
+        if let Phase::Attempting { versions, .. } = &mut self.phase {
+            versions.remove(registrar);
+        }
+    }
+
+    /// Reports the tombstones to the group, and to the registrars that have missed them.
+    fn report_deleted(&mut self, now: Instant) {
+        let generations = self.tombstones.generations().collect();
+        self.outputs.push_back(GroupOutput::Deleted(generations));
+        self.restate(Phase::Idle(now));
+    }
+
+    // ---- Progress ----
+
+    /// Returns whether the creator waits for a timeout or for the quorum.
+    pub(super) fn is_busy(&self) -> bool {
+        let is_waiting = match &self.claim {
+            Claim::Candidate { .. } => true,
+            Claim::Member(own) => own.unconfirmed.is_some() && !self.is_confirmed,
+            Claim::None | Claim::Certified => false,
+        };
+        is_waiting || self.deletion.is_some()
+    }
+
+    pub(super) fn retry_at(&self, now: Instant) -> Option<Instant> {
+        match self.phase {
+            Phase::Idle(at) if at > now => Some(at),
+            _ => None,
+        }
+    }
+
+    pub(super) fn update(&mut self, now: Instant, peers: &Peers, rng: &mut ChaCha8Rng) {
+        let waiting = match self.claim.clone() {
+            _ if !self.is_busy() => None,
+            _ if self.deletion.is_some() => self.delete(now, peers),
+            Claim::Candidate { has_state } => self.create(now, peers, has_state, rng),
+            Claim::Member(own) => self.confirm(now, peers, &own),
+            Claim::None | Claim::Certified => None,
+        };
+        if waiting != self.waiting {
+            self.waiting.clone_from(&waiting);
+            self.outputs.push_back(GroupOutput::Waiting(waiting));
+        }
+    }
+
+    fn has_quorum(&self, now: Instant, peers: &Peers, agreeing: BTreeSet<PeerId>) -> bool {
+        // The fallback quorum need not intersect the real one, so it must not create a second
+        // generation of a group that has data.
+        let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate { .. });
+        let allows_fallback = self.settings.storage == StorageClass::Volatile && is_new;
+        peers.has_quorum(agreeing, now.since(self.since) >= FAILURE_TIMEOUT, allows_fallback)
+    }
+
+    fn agreeing(&self, agrees: impl Fn(&View) -> bool) -> BTreeSet<PeerId> {
+        let views = self.views.iter().filter(|(_, view)| agrees(view));
+        views.map(|(peer, _)| *peer).collect()
+    }
+
+    fn create(
+        &mut self,
+        now: Instant,
+        peers: &Peers,
+        has_state: bool,
+        rng: &mut ChaCha8Rng,
+    ) -> Option<Waiting> {
+        let is_failed = match &mut self.phase {
+            Phase::Idle(retry_at) => {
+                let is_due = now >= *retry_at;
+                return self.query(now, peers, has_state, is_due);
+            }
+            Phase::Creating(until) => now >= *until,
+            Phase::Attempting {
+                versions,
+                accepted,
+                until,
+            } => {
+                for (peer, view) in &self.views {
+                    versions.remove(peer);
+                    accepted.extend(view.is_accepted.then_some(peer));
+                }
+                let possible = accepted.iter().chain(versions.keys()).copied().collect();
+                let (accepted, until) = (accepted.clone(), *until);
+                if self.has_quorum(now, peers, accepted) {
+                    let epoch = self.tombstones.epoch().map_or(0, |it| it.saturating_add(1));
+                    let is_restore = false;
+                    self.outputs.push_back(GroupOutput::Create { epoch, is_restore });
+                    self.phase = Phase::Creating(now + ATTEMPT_TIMEOUT);
+                    return None;
+                }
+                now >= until || !self.has_quorum(now, peers, possible)
+            }
+        };
+        if is_failed {
+            let delay = RETRY.nth(self.failures).mul_f64(rng.random());
+            self.failures = self.failures.saturating_add(1);
+            self.restate(Phase::Idle(now + delay));
+        }
+        None
+    }
+
+    /// Begins an attempt if a quorum reports that the group does not exist.
+    fn query(&mut self, now: Instant, peers: &Peers, has_state: bool, is_due: bool) -> Option<Waiting> {
+        if let Some(waiting) = self.obstacle(peers) {
+            return Some(waiting);
+        }
+        if self.settings.join_only {
+            return Some(Waiting::JoinOnly);
+        }
+        if self.settings.needs_ticket {
+            return Some(Waiting::Ticket);
+        }
+        let free = self.agreeing(|view| view.version.is_some());
+        if !self.has_quorum(now, peers, free) {
+            return self.missing_quorum(now, peers);
+        }
+        let waited = now.since(self.since);
+        let has_readers = self.views.values().any(|view| view.has_readers);
+        if self.settings.has_readers && has_readers && !has_state && waited < READERS_TIMEOUT {
+            return Some(Waiting::Readers);
+        }
+        // The catalog may list a member whose registration has expired or is not in this quorum.
+        // The entry proves nothing, because it outlives its node and is not signed by a writer.
+        if is_due && (!self.is_advertised || waited >= ADVERTISED_TIMEOUT) {
+            let views = self.views.iter();
+            let versions = views.filter_map(|(peer, view)| Some((*peer, view.version?)));
+            self.restate(Phase::Attempting {
+                versions: versions.collect(),
+                accepted: BTreeSet::new(),
+                until: now + ATTEMPT_TIMEOUT,
+            });
+        }
+        None
+    }
+
+    fn confirm(&mut self, now: Instant, peers: &Peers, own: &Registration) -> Option<Waiting> {
+        let rival = self.obstacle(peers);
+        let has_quorum = self.has_quorum(now, peers, self.agreeing(|view| view.is_accepted));
+        self.is_confirmed = match (self.forced, own.unconfirmed) {
+            (Some(forced), _) => forced == Forced::Complete,
+            // An existing group must stay available without its bootstrap peers.
+            (None, Some(Unconfirmed::Recovered)) => {
+                rival.is_none() && (has_quorum || now.since(self.since) >= RECOVERY_TIMEOUT)
+            }
+            (None, _) => has_quorum,
+        };
+        if self.is_confirmed {
+            self.outputs.push_back(GroupOutput::Confirm(own.generation));
+            return None;
+        }
+        match rival {
+            Some(Waiting::Members { members, .. }) => Some(Waiting::Rival(members)),
+            other => other.or_else(|| self.missing_quorum(now, peers)),
+        }
+    }
+
+    fn delete(&mut self, now: Instant, peers: &Peers) -> Option<Waiting> {
+        let agreeing = match &self.deletion {
+            Some(Deletion::Sent(it)) => self.agreeing(|view| view.tombstones.contains(it)),
+            _ => match self.tombstone() {
+                Some(tombstone) => {
+                    self.deletion = Some(Deletion::Sent(tombstone));
+                    self.restate(Phase::Idle(now));
+                    return None;
+                }
+                // There is nothing to delete if a quorum knows of no generation.
+                None => self.agreeing(|view| view.version.is_some()),
+            },
+        };
+        if !self.has_quorum(now, peers, agreeing) {
+            return self.missing_quorum(now, peers);
+        }
+        self.outputs.push_back(GroupOutput::DeleteCommitted);
+        if let Some(Deletion::Sent(tombstone)) = self.deletion.take() {
+            self.tombstones.insert(self.group, &tombstone);
+        }
+        self.report_deleted(now);
+        None
+    }
+
+    fn tombstone(&self) -> Option<Tombstone> {
+        let (epoch, generations) = match &self.claim {
+            Claim::Member(own) => (own.epoch, [&[own.generation], &own.replaces[..]].concat()),
+            _ => self.registered().map(|(epoch, generations)| (epoch, generations.to_vec()))?,
+        };
+        // The epoch makes this tombstone the most recent one, which is never evicted.
+        let after_last = self.tombstones.epoch().map_or(0, |it| it.saturating_add(1));
+        self.settings.prover.tombstone(epoch.max(after_last), generations)
+    }
+
+    /// Returns the highest registered epoch, and the generations of the registrar that reports it.
+    fn registered(&self) -> Option<(u32, &[Generation])> {
+        let registered = self.views.values().filter_map(|view| match &view.obstacle {
+            Some(Obstacle::Registered {
+                epoch, generations, ..
+            }) => Some((*epoch, &generations[..])),
+            _ => None,
+        });
+        registered.max()
+    }
+
+    // ---- Reasons ----
+
+    /// Returns the first refusal of a listed registrar. One refusal stops the creation, even if a
+    /// quorum would agree.
+    fn obstacle(&self, peers: &Peers) -> Option<Waiting> {
+        let mut views = self.views.iter().filter(|(peer, _)| peers.listed().contains(peer));
+        views.find_map(|(peer, view)| {
+            Some(match view.obstacle.as_ref()? {
+                Obstacle::Registered {
+                    is_durable,
+                    members,
+                    ..
+                } => Waiting::Members {
+                    is_durable: *is_durable,
+                    members: members[..].into(),
+                },
+                Obstacle::Attempt(creator) => Waiting::Attempt(*creator),
+                Obstacle::Full => Waiting::TableFull(*peer),
+            })
+        })
+    }
+
+    /// Returns why the registrars form no quorum, or `None` if their replies are in flight.
+    fn missing_quorum(&self, now: Instant, peers: &Peers) -> Option<Waiting> {
+        if peers.list().entries.is_empty() {
+            return Some(Waiting::Searching);
+        }
+        let unreachable = || peers.unreachable().into_iter().map(|it| it.0).collect();
+        if !self.has_quorum(now, peers, peers.connected().collect()) {
+            let expected = peers.expected().filter(|it| peers.listed().len() < *it as usize);
+            return Some(expected.map_or_else(|| Waiting::Unreachable(unreachable()), Waiting::Expected));
+        }
+        peers.listed().iter().find_map(|peer| match peers.status(peer)?.stage {
+            stage if stage.serves(self.settings.storage) => None,
+            Stage::Cold => Some(Waiting::ColdStart(*peer)),
+            _ => Some(Waiting::FirstSync {
+                peer: *peer,
+                unreachable: unreachable(),
+            }),
+        })
+    }
+}

@@ -1,0 +1,160 @@
+//! The configuration, inputs and outputs of [`Bootstrap`](super::Bootstrap).
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use smalti_base::id::{GroupId, Incarnation, PeerId};
+use smalti_base::time::Duration;
+use smalti_base::wire::HostAddr;
+
+use super::messages::{Reply, Request, Stored};
+use super::proof::Prover;
+use super::waiting::Waiting;
+use crate::{Claim, Generation, StorageClass};
+
+/// The configuration of a node.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The node's id.
+    pub local: PeerId,
+    /// The id of this run of the node.
+    pub incarnation: Incarnation,
+    /// The node's name, which identifies a restarted process that has a new key.
+    pub name: Option<Arc<str>>,
+    /// The bootstrap list.
+    pub list: Vec<ListEntry>,
+    /// The minimum number of nodes in a quorum.
+    pub expect: Option<u32>,
+    /// How long a registrar without stored state waits for members to reconnect.
+    pub cold_wait: Duration,
+    /// The value that replaces `cold_wait` if the node is listed by a DNS name.
+    pub cold_wait_by_name: Duration,
+    /// Whether the node has a data directory.
+    pub has_disk: bool,
+    /// The deliberate bug to enable.
+    #[cfg(feature = "testing")]
+    pub mutant: Option<smalti_base::Mutant>,
+}
+
+/// An entry of the bootstrap list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListEntry {
+    /// A node with a known id, and whether its address is a DNS name.
+    Peer(PeerId, bool),
+    /// The one node that answers at these addresses.
+    Addresses(Vec<SocketAddr>),
+    /// All nodes to which these DNS names resolve.
+    Names(Vec<HostAddr>),
+}
+
+/// The settings of a group that affect its creation.
+#[derive(Clone, Debug)]
+pub struct GroupSettings {
+    /// Signs the node's claims.
+    pub prover: Prover,
+    /// The group's storage class.
+    pub storage: StorageClass,
+    /// Whether only an operator may create the group.
+    pub join_only: bool,
+    /// Whether readers can hold certified state, which requires a write key.
+    pub has_readers: bool,
+    /// Whether the node waits for [`GroupInput::Admitted`] before it creates the group.
+    pub needs_ticket: bool,
+}
+
+/// An input of the state machine.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// The result of [`Output::Resolve`], which is empty if the lookup has failed.
+    Resolved(Vec<HostAddr>, Vec<SocketAddr>),
+    /// This node answers at the addresses of an [`Output::Identify`].
+    Identified(Vec<SocketAddr>, PeerId),
+    /// The link that [`Output::Connect`] has requested is open.
+    Connected(PeerId),
+    /// The link to a registrar is lost.
+    Disconnected(PeerId),
+    /// A message from a registrar.
+    Reply(PeerId, Reply),
+    /// A message from a client. A link starts with a hello, which replaces the earlier link.
+    Request(PeerId, Request),
+    /// The link from a client is lost.
+    SessionClosed(PeerId),
+    /// The oldest nodes without a bootstrap list, oldest first, including this one. The first such
+    /// input marks the end of the search for other nodes.
+    Unlisted(Vec<PeerId>),
+    /// The node has received the catalog of another node.
+    CatalogSynced,
+    /// The table of the last [`Output::Save`] is durable.
+    Saved,
+    /// The node has joined a group.
+    Join(GroupId, Box<GroupSettings>),
+    /// An input for a group that the node has joined.
+    Group(GroupId, GroupInput),
+    /// The node has left a group.
+    Leave(GroupId),
+}
+
+/// An input that concerns one group.
+#[derive(Clone, Debug)]
+pub enum GroupInput {
+    /// The group's state machine has reported a new claim.
+    Claim(Claim),
+    /// Whether the catalog lists another node that holds the group's log.
+    Advertised(bool),
+    /// The node holds a valid ticket for the group.
+    Admitted,
+    /// An operator creates the group without a quorum. Ignored unless the node is a candidate.
+    Force {
+        /// Whether the confirmation waits for [`Restored`](Self::Restored).
+        is_restore: bool,
+    },
+    /// The restore of a forced creation has ended.
+    Restored,
+    /// Deletes the group.
+    Delete,
+}
+
+/// An output of the state machine.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// Resolve the names.
+    Resolve(Vec<HostAddr>),
+    /// Find out which node answers at the addresses. Failures need not be reported.
+    Identify(Vec<SocketAddr>),
+    /// Open a link to a registrar, replacing an earlier attempt. Failures need not be reported.
+    Connect(PeerId),
+    /// Close the link to a registrar.
+    Disconnect(PeerId),
+    /// Send a message to a registrar.
+    Request(PeerId, Request),
+    /// Send a message to a client.
+    Reply(PeerId, Reply),
+    /// Close the link from a client.
+    CloseSession(PeerId),
+    /// Advertise in the catalog whether this node acts as a node without a bootstrap list.
+    Advertise(bool),
+    /// Replace the stored table. At most one save is in progress.
+    Save(Stored),
+    /// An output for a group.
+    Group(GroupId, GroupOutput),
+}
+
+/// An output that concerns one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GroupOutput {
+    /// Create the group. See [`Creation`](crate::Creation).
+    Create {
+        /// The epoch of the new generation.
+        epoch: u32,
+        /// Whether a backup is restored first.
+        is_restore: bool,
+    },
+    /// The generation may accept commands.
+    Confirm(Generation),
+    /// These generations were deleted.
+    Deleted(Vec<Generation>),
+    /// A quorum has stored the result of [`GroupInput::Delete`].
+    DeleteCommitted,
+    /// The reason why the group is not created or confirmed has changed.
+    Waiting(Option<Waiting>),
+}

@@ -1,0 +1,64 @@
+//! A bootstrap list as node ids, and its quorum.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+
+/// The entries of a bootstrap list. An entry has one seat, or one for each address of a DNS name.
+/// An empty list has no quorum.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct List {
+    pub(super) entries: Vec<Vec<Seat>>,
+    /// The node has lost its only bootstrap peer, and acts as a node without a list.
+    pub(super) is_fallback: bool,
+}
+
+/// One node of a list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Seat {
+    /// The node's id, unless no node answers at the address.
+    pub(super) peer: Option<PeerId>,
+    /// The node has been unreachable for the failure timeout.
+    pub(super) has_failed: bool,
+}
+
+impl List {
+    /// Returns the ids of the listed nodes.
+    pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
+        self.entries.iter().flatten().filter_map(|seat| seat.peer)
+    }
+
+    /// Returns whether every seat is held by a node that `agrees`.
+    pub(super) fn is_unanimous(&self, agrees: impl Fn(&PeerId) -> bool) -> bool {
+        let mut seats = self.entries.iter().flatten();
+        !self.entries.is_empty() && seats.all(|seat| seat.peer.as_ref().is_some_and(&agrees))
+    }
+
+    /// Returns whether the nodes in `agreeing` are a majority of the entries.
+    ///
+    /// A DNS name requires all of its addresses, because majorities of a growing set need not
+    /// intersect. A majority suffices if the other addresses have failed, or if `is_overdue`.
+    pub(super) fn has_quorum(&self, agreeing: &BTreeSet<PeerId>, is_overdue: bool) -> bool {
+        let agrees = |seat: &Seat| seat.peer.is_some_and(|peer| agreeing.contains(&peer));
+        let entry_agrees = |seats: &&Vec<Seat>| {
+            let is_excused = |seat: &Seat| agrees(seat) || seat.has_failed || is_overdue;
+            2 * seats.iter().filter(|seat| agrees(seat)).count() > seats.len()
+                && seats.iter().all(is_excused)
+        };
+        2 * self.entries.iter().filter(entry_agrees).count() > self.entries.len()
+    }
+
+    /// Removes seats and entries that repeat a node, so that no node counts twice.
+    pub(super) fn deduplicate(&mut self) {
+        for seats in &mut self.entries {
+            let mut seen = BTreeSet::new();
+            seats.retain(|seat| seat.peer.is_none_or(|peer| seen.insert(peer)));
+        }
+        let mut seen = BTreeSet::new();
+        self.entries.retain(|seats| {
+            let peers: Option<BTreeSet<_>> = seats.iter().map(|seat| seat.peer).collect();
+            peers.is_none_or(|peers| seen.insert(peers))
+        });
+    }
+}

@@ -1,0 +1,339 @@
+//! The state machine that combines a node's registrar, links and creators.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Digest, GroupId, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{Machine, mutant};
+
+use super::FAILURE_TIMEOUT;
+use super::creator::Creator;
+use super::io::{Config, Input, ListEntry, Output};
+use super::messages::{Reply, Request, Stage, Status, Stored, ToClient, ToRegistrar};
+use super::peers::Peers;
+use super::registrar::Registrar;
+
+/// The resolution of the timeouts while a group waits or the registrar does not serve yet.
+const TICK: Duration = Duration::from_millis(250);
+
+/// A node's part in creating groups. See the [module documentation](super).
+#[derive(Debug)]
+pub struct Bootstrap {
+    config: Config,
+    started: Instant,
+    now: Instant,
+    rng: ChaCha8Rng,
+    peers: Peers,
+    registrar: Registrar,
+    sync: FirstSync,
+    groups: BTreeMap<GroupId, Creator>,
+    /// The sequence of the last statement.
+    sequence: u64,
+    /// The node has identified all nodes on its list once.
+    knows_list: bool,
+    is_dirty: bool,
+    tick_at: Option<Instant>,
+    /// Outputs that may be addressed to this node itself.
+    pending: VecDeque<Output>,
+    outputs: VecDeque<Output>,
+}
+
+/// The progress of the registrar's first sync.
+#[derive(Debug, Default)]
+struct FirstSync {
+    /// The peers whose table was requested on the current link, and whether they were serving.
+    requested: BTreeMap<PeerId, bool>,
+    received: BTreeSet<PeerId>,
+    is_complete: bool,
+    has_majority: bool,
+    /// A table has come from a registrar that was serving.
+    is_warm: bool,
+}
+
+impl Bootstrap {
+    /// Creates the state machine of a node that starts at `now` with the `stored` table.
+    #[must_use]
+    pub fn new(now: Instant, config: Config, stored: Stored, rng: ChaCha8Rng) -> Self {
+        let has_id = |entry: &ListEntry| matches!(entry, ListEntry::Peer(..));
+        Self {
+            started: now,
+            now,
+            rng,
+            peers: Peers::new(now, config.clone()),
+            registrar: Registrar::new(now, config.clone(), stored),
+            sync: FirstSync::default(),
+            groups: BTreeMap::new(),
+            sequence: 0,
+            knows_list: config.list.iter().all(has_id),
+            is_dirty: true,
+            tick_at: None,
+            pending: VecDeque::new(),
+            outputs: VecDeque::new(),
+            config,
+        }
+    }
+
+    /// Returns the name of each unreachable bootstrap peer, and since when it is unreachable.
+    #[must_use]
+    pub fn unreachable(&self) -> Vec<(String, Instant)> {
+        self.peers.unreachable()
+    }
+
+    /// Returns whether other nodes depend on this node's registrar.
+    fn is_listed(&self) -> bool {
+        let local = self.config.local;
+        let is_local = |entry: &ListEntry| matches!(entry, ListEntry::Peer(id, _) if *id == local);
+        self.registrar.has_remote_clients()
+            || self.config.list.iter().any(is_local)
+            || self.peers.list().peers().any(|peer| peer == local)
+    }
+
+    fn is_by_name(&self) -> bool {
+        let mut list = self.config.list.iter();
+        list.any(|entry| matches!(entry, ListEntry::Names(_) | ListEntry::Peer(_, true)))
+    }
+
+    fn send(&mut self, peer: PeerId, request: ToRegistrar) {
+        self.pending.push_back(Output::Request(peer, Request(request)));
+    }
+
+    fn send_statement(&mut self, peer: PeerId, group: GroupId) {
+        if let Some(statement) = self.groups.get(&group).and_then(|it| it.statement(&peer)) {
+            self.send(peer, ToRegistrar::State(group, Box::new(statement)));
+        }
+    }
+
+    fn connected(&mut self, now: Instant, peer: PeerId) {
+        self.forget(peer);
+        if !self.peers.connect(now, peer) {
+            return;
+        }
+        let name = self.config.name.as_deref();
+        let hello = ToRegistrar::Hello {
+            incarnation: self.config.incarnation,
+            name: name.map(|name| Digest::of("smalti node name", &[name.as_bytes()])),
+            uptime: now.since(self.started),
+            by_name: self.is_by_name(),
+        };
+        self.send(peer, hello);
+        for group in self.groups.keys().copied().collect::<Vec<_>>() {
+            self.send_statement(peer, group);
+        }
+    }
+
+    /// Forgets the state of the link to `peer`.
+    fn forget(&mut self, peer: PeerId) {
+        self.sync.requested.remove(&peer);
+        for creator in self.groups.values_mut() {
+            creator.forget(&peer);
+        }
+    }
+
+    fn reply(&mut self, now: Instant, peer: PeerId, reply: ToClient) {
+        let status = match &reply {
+            ToClient::Status(status) => Some(status),
+            _ => None,
+        };
+        if !self.peers.heard(now, peer, status) {
+            return;
+        }
+        let is_syncing = self.sync.requested.contains_key(&peer);
+        match reply {
+            ToClient::View(group, view) => {
+                if let Some(creator) = self.groups.get_mut(&group) {
+                    creator.receive(now, peer, *view);
+                }
+            }
+            ToClient::Table(groups) if is_syncing => self.registrar.import(now, groups),
+            ToClient::TableEnd(was_serving) if is_syncing => {
+                self.sync.received.insert(peer);
+                self.sync.is_warm |= was_serving;
+            }
+            _ => {}
+        }
+    }
+
+    /// Advances the first sync, and returns the registrar's stage.
+    ///
+    /// A registrar that has lost its state may have been part of a quorum. Any other listed peer
+    /// may be the only one that still knows the group, so a majority of the tables is not enough.
+    fn stage(&mut self, now: Instant) -> Stage {
+        if self.registrar.stage() == Stage::Serving || !self.is_listed() {
+            return self.registrar.stage();
+        }
+        let (local, list) = (self.config.local, self.peers.list().clone());
+        self.sync.received.insert(local);
+        for peer in list.peers().filter(|peer| *peer != local) {
+            let Some(status) = self.peers.status(&peer) else {
+                continue;
+            };
+            // A peer that has finished its cold wait has rows that its first table lacked.
+            let is_serving = status.stage == Stage::Serving;
+            if self.sync.requested.get(&peer) < Some(&is_serving) {
+                self.sync.requested.insert(peer, is_serving);
+                self.send(peer, ToRegistrar::Sync);
+            }
+        }
+        let (uptime, is_by_name) = (now.since(self.started), self.is_by_name());
+        let sync = &mut self.sync;
+        sync.is_complete |= !list.is_fallback && list.is_unanimous(|it| sync.received.contains(it));
+        sync.is_complete |= mutant!(self.config, FirstSyncSkipped);
+        sync.has_majority |= uptime >= FAILURE_TIMEOUT && list.has_quorum(&sync.received, true);
+        // If all listed peers have lost their state, only the members know of their groups.
+        let cold_wait = match is_by_name || self.registrar.is_listed_by_name {
+            true => self.config.cold_wait_by_name,
+            false => self.config.cold_wait,
+        };
+        let is_warm = sync.is_warm || uptime >= cold_wait || mutant!(self.config, ColdWaitSkipped);
+        match (sync.is_complete, sync.has_majority) {
+            (false, false) => Stage::Syncing,
+            _ if !is_warm => Stage::Cold,
+            (true, _) => Stage::Serving,
+            (false, true) => Stage::Partial,
+        }
+    }
+
+    fn turn(&mut self, now: Instant) {
+        // A node that neither uses groups nor is a bootstrap peer needs no links.
+        let has_peers_to_serve = self.registrar.has_remote_clients()
+            || (!self.config.list.is_empty() && self.is_listed());
+        let is_active = has_peers_to_serve || !self.groups.is_empty() || !self.knows_list;
+        if is_active {
+            self.peers.update(now);
+            self.knows_list |= self.peers.list().is_unanimous(|_| true);
+            let (stage, list) = (self.stage(now), self.peers.list().clone());
+            self.registrar.set_status(Status { list, stage });
+        } else {
+            self.peers.stop();
+        }
+        self.pending.append(&mut self.peers.outputs);
+        self.update_groups(now);
+        self.registrar.flush(now);
+        self.pending.append(&mut self.registrar.outputs);
+
+        let is_starting = is_active && self.is_listed() && self.registrar.stage() != Stage::Serving;
+        if is_starting || self.registrar.is_contended() || self.groups.values().any(Creator::is_busy) {
+            self.tick_at.get_or_insert(now + TICK);
+        }
+    }
+
+    fn update_groups(&mut self, now: Instant) {
+        let mut changed = Vec::new();
+        for (group, creator) in &mut self.groups {
+            creator.update(now, &self.peers, &mut self.rng);
+            let outputs = creator.outputs.drain(..);
+            self.pending.extend(outputs.map(|output| Output::Group(*group, output)));
+            if creator.sequence.is_none() {
+                self.sequence += 1;
+                creator.sequence = Some(self.sequence);
+                changed.push(*group);
+            }
+        }
+        for group in changed {
+            for peer in self.peers.connected().collect::<Vec<_>>() {
+                self.send_statement(peer, group);
+            }
+        }
+    }
+
+    /// Delivers the outputs that are addressed to this node, and queues the others. The local
+    /// registrar therefore records an attempt before any other registrar receives it.
+    fn route(&mut self, now: Instant) {
+        let local = self.config.local;
+        while let Some(output) = self.pending.pop_front() {
+            if let Output::Disconnect(peer) = output {
+                self.forget(peer);
+            }
+            let input = match output {
+                Output::Connect(peer) if peer == local => Input::Connected(peer),
+                Output::Disconnect(peer) if peer == local => Input::SessionClosed(peer),
+                Output::CloseSession(peer) if peer == local => Input::Disconnected(peer),
+                Output::Request(peer, request) if peer == local => Input::Request(peer, request),
+                Output::Reply(peer, reply) if peer == local => Input::Reply(peer, reply),
+                output => {
+                    self.outputs.push_back(output);
+                    continue;
+                }
+            };
+            self.handle(now, input);
+        }
+    }
+}
+
+impl Machine for Bootstrap {
+    type Input = Input;
+    type Output = Output;
+
+    fn handle(&mut self, now: Instant, input: Input) {
+        self.now = now;
+        self.is_dirty |= !matches!(
+            input,
+            Input::Request(_, Request(ToRegistrar::Ping)) | Input::Reply(_, Reply(ToClient::Pong))
+        );
+        match input {
+            Input::Resolved(hosts, found) => self.peers.resolved(&hosts, found),
+            Input::Identified(addresses, peer) => self.peers.identified(&addresses, peer),
+            Input::Connected(peer) => self.connected(now, peer),
+            Input::Disconnected(peer) => {
+                self.peers.disconnected(now, peer);
+                self.forget(peer);
+            }
+            Input::Reply(peer, Reply(reply)) => self.reply(now, peer, reply),
+            Input::Request(peer, Request(request)) => {
+                if matches!(request, ToRegistrar::Hello { .. }) && peer != self.config.local {
+                    self.peers.retry_soon(now);
+                }
+                self.registrar.handle(now, peer, request);
+                self.pending.append(&mut self.registrar.outputs);
+            }
+            Input::SessionClosed(peer) => self.registrar.close(peer),
+            Input::Unlisted(peers) => self.peers.unlisted = Some(peers),
+            Input::CatalogSynced => self.peers.has_catalog = true,
+            Input::Saved => self.registrar.saved(),
+            Input::Join(group, settings) => {
+                let creator = Creator::new(now, &self.config, group, *settings);
+                self.groups.insert(group, creator);
+            }
+            Input::Group(group, input) => {
+                if let Some(creator) = self.groups.get_mut(&group) {
+                    creator.handle(now, input);
+                }
+            }
+            Input::Leave(group) => {
+                self.groups.remove(&group);
+                self.sequence += 1;
+                for peer in self.peers.connected().collect::<Vec<_>>() {
+                    self.send(peer, ToRegistrar::Leave(group, self.sequence));
+                }
+            }
+        }
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        (self.now, self.is_dirty) = (now, true);
+        self.tick_at = self.tick_at.filter(|at| *at > now);
+        self.registrar.tick(now);
+        self.pending.append(&mut self.registrar.outputs);
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        let retries = self.groups.values().filter_map(|it| it.retry_at(self.now));
+        let others = [self.tick_at, self.peers.poll_timeout(), self.registrar.poll_timeout()];
+        let next = retries.chain(others.into_iter().flatten()).min();
+        next.map(|at| (at, "bootstrap peers"))
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        self.route(self.now);
+        while std::mem::take(&mut self.is_dirty) {
+            self.turn(self.now);
+            self.route(self.now);
+        }
+        self.outputs.pop_front()
+    }
+
+    fn check_invariants(&self) {
+        assert!(self.pending.is_empty(), "all outputs have been routed");
+    }
+}

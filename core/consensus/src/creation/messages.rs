@@ -1,0 +1,167 @@
+//! The messages between clients and registrars, and the stored form of the table.
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::time::Duration;
+
+use super::list::List;
+use super::proof::{Credential, Tombstones};
+use crate::{Claim, Generation, StorageClass};
+
+/// A message from a client to a registrar.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request(pub(super) ToRegistrar);
+
+/// A message from a registrar to a client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reply(pub(super) ToClient);
+
+/// The durable state of a registrar.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stored {
+    /// The registrar has completed its first sync and its cold wait.
+    pub(super) is_serving: bool,
+    pub(super) groups: Vec<(GroupId, Export)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ToRegistrar {
+    Hello {
+        incarnation: Incarnation,
+        name: Option<Digest>,
+        uptime: Duration,
+        /// The client's bootstrap list contains a DNS name.
+        by_name: bool,
+    },
+    Ping,
+    /// Requests the whole table.
+    Sync,
+    /// Replaces the client's earlier statement about a group.
+    State(GroupId, Box<Statement>),
+    /// The client has left a group. The number is the next [sequence](Statement::sequence).
+    Leave(GroupId, u64),
+}
+
+/// A client's complete state in one group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Statement {
+    /// Orders the statements of one run of the client.
+    pub(super) sequence: u64,
+    pub(super) storage: StorageClass,
+    pub(super) claim: Claim,
+    pub(super) attempt: Option<Attempt>,
+    pub(super) credential: Option<Credential>,
+    pub(super) tombstones: Tombstones,
+}
+
+/// An attempt to create a group, which blocks other attempts until it is withdrawn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Attempt {
+    /// The version that this registrar reported before the attempt began, if it reported one.
+    pub(super) version: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ToClient {
+    Pong,
+    /// Sent after the hello and after each change.
+    Status(Status),
+    /// Sent after each statement and after each change.
+    View(GroupId, Box<View>),
+    /// A part of the table.
+    Table(Vec<(GroupId, Export)>),
+    /// Ends the table, and reports whether the registrar was serving when it sent the table.
+    TableEnd(bool),
+}
+
+/// The state of a registrar that is the same for all groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Status {
+    /// The registrar's own bootstrap list.
+    pub(super) list: List,
+    pub(super) stage: Stage,
+}
+
+/// The progress of a registrar since its start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Stage {
+    /// The registrar has not read the tables of all other listed peers.
+    #[default]
+    Syncing,
+    /// The registrar waits for members to reconnect.
+    Cold,
+    /// The registrar has read a majority of the tables, and serves in-memory groups.
+    Partial,
+    Serving,
+}
+
+impl Stage {
+    pub(super) fn serves(self, storage: StorageClass) -> bool {
+        self == Self::Serving || (self == Self::Partial && storage == StorageClass::Volatile)
+    }
+}
+
+/// A registrar's knowledge of a group. A confirmed member receives only the first two fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct View {
+    /// The sequence of the client's latest statement.
+    pub(super) sequence: u64,
+    pub(super) tombstones: Tombstones,
+    /// Set if the registrar would accept an attempt with this version.
+    pub(super) version: Option<u64>,
+    /// The registrar has accepted the client's attempt, or has stored its registration and knows of
+    /// no rival.
+    pub(super) is_accepted: bool,
+    pub(super) obstacle: Option<Obstacle>,
+    /// A connected reader holds certified state.
+    pub(super) has_readers: bool,
+}
+
+/// The reason why a registrar refuses an attempt or a confirmation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Obstacle {
+    Registered {
+        is_durable: bool,
+        epoch: u32,
+        generations: Vec<Generation>,
+        members: Vec<PeerId>,
+    },
+    Attempt(PeerId),
+    /// The table has no room for the client's row.
+    Full,
+}
+
+/// The rows of one group that block its creation, for the first sync and for the disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Export {
+    pub(super) record: Option<Record>,
+    pub(super) tombstones: Tombstones,
+    /// Each row with its node and the time since that node was last heard.
+    pub(super) rows: Vec<(PeerId, Row, Duration)>,
+}
+
+/// The registration of a durable generation, which is independent of its members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) generation: Generation,
+    pub(super) epoch: u32,
+}
+
+/// The verified part of one node's latest statement.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Row {
+    pub(super) incarnation: Incarnation,
+    pub(super) sequence: u64,
+    /// The node's name, unless the node is a reader or another process has held the name too.
+    pub(super) name: Option<Digest>,
+    pub(super) storage: StorageClass,
+    pub(super) claim: Claim,
+    pub(super) is_attempt: bool,
+}
+
+impl Row {
+    /// Returns whether the row prevents other nodes from creating the group.
+    pub(super) const fn blocks(&self) -> bool {
+        self.is_attempt || matches!(self.claim, Claim::Member(_))
+    }
+}

@@ -1,0 +1,53 @@
+//! Creates each group once, through a quorum of the bootstrap peers.
+//!
+//! Every node runs one [`Bootstrap`] state machine in two roles. As a *registrar*, the machine
+//! stores which generations of which groups exist. As a client, it reports the node's groups to the
+//! registrars on its bootstrap list and creates a group in three steps:
+//!
+//! 1. **Query.** A quorum of registrars reports that the group does not exist, each with a version.
+//! 2. **Attempt.** The same registrars accept a compare-and-swap on these versions.
+//! 3. **Confirm.** The node creates the group and registers it. The group accepts commands once a
+//!    quorum has stored the registration and knows of no rival.
+//!
+//! A registrar without stored state first reads the tables of all other listed peers, as in the
+//! recovery protocol of Viewstamped Replication (Liskov and Cowling 2012, section 4.3).
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `machine` | inputs, outputs and the first sync |
+//! | `peers`, `list` | links to the bootstrap peers, and the definition of a quorum |
+//! | `creator` | the three steps, for one group |
+//! | `registrar`, `table` | the registrar's sessions, and the rows of one group |
+//! | `messages`, `proof` | the wire format, and signatures |
+//! | `waiting` | the reasons why a group is not created |
+
+mod creator;
+mod io;
+mod list;
+mod machine;
+mod messages;
+mod peers;
+mod proof;
+mod registrar;
+mod table;
+#[cfg(test)]
+mod tests;
+mod waiting;
+
+use smalti_base::time::Duration;
+
+pub use self::io::{Config, GroupInput, GroupOutput, GroupSettings, Input, ListEntry, Output};
+pub use self::machine::Bootstrap;
+pub use self::messages::{Reply, Request, Stored};
+pub use self::proof::Prover;
+pub use self::waiting::Waiting;
+
+/// The interval between a client's heartbeats.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Both ends close a link on which they have received nothing for this long.
+const LINK_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The time after which an unreachable node is assumed to have failed. Its in-memory registrations
+/// expire, and the quorum rules are relaxed.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,0 +1,434 @@
+//! Resolves the bootstrap list to node ids, and maintains a link to each registrar.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+
+use smalti_base::backoff::Backoff;
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::HostAddr;
+
+use super::io::{Config, ListEntry, Output};
+use super::list::{List, Seat};
+use super::messages::{Request, Status, ToRegistrar};
+use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
+
+const RETRY: Backoff = Backoff::exponential(Duration::from_millis(500), Duration::from_secs(3));
+/// The interval between lookups of a name whose addresses all answer.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of addresses of one IP family that are used for a name.
+const ADDRESSES_MAX: usize = 32;
+/// The maximum number of registrars, including those on the lists of other registrars.
+const LINKS_MAX: usize = 128;
+/// The number of nodes that act as the list for nodes without one.
+const UNLISTED_SEATS: usize = 3;
+/// A node without a list is skipped after it has been unreachable for this long.
+const UNLISTED_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The retry state of a lookup, an address or a link that is down.
+#[derive(Clone, Copy, Debug)]
+struct Down {
+    since: Instant,
+    retry_at: Instant,
+    failures: u32,
+}
+
+impl Down {
+    const fn new(since: Instant) -> Self {
+        Self {
+            since,
+            retry_at: since,
+            failures: 0,
+        }
+    }
+
+    /// Returns whether a retry is due, and if so schedules the next one.
+    fn is_due(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.retry_at;
+        if is_due {
+            self.retry_at = now + RETRY.nth(self.failures);
+            self.failures = self.failures.saturating_add(1);
+        }
+        is_due
+    }
+}
+
+#[derive(Debug)]
+enum Link {
+    Down(Down),
+    Up {
+        heard_at: Instant,
+        status: Option<Status>,
+    },
+}
+
+/// An address of a list entry without an id.
+#[derive(Debug)]
+struct Address {
+    peer: Option<PeerId>,
+    down: Down,
+}
+
+#[derive(Debug)]
+struct Lookup {
+    found: Vec<SocketAddr>,
+    down: Down,
+}
+
+#[derive(Debug)]
+pub(super) struct Peers {
+    config: Config,
+    lookups: BTreeMap<Vec<HostAddr>, Lookup>,
+    addresses: BTreeMap<Vec<SocketAddr>, Address>,
+    links: BTreeMap<PeerId, Link>,
+    /// The oldest nodes without a list, or `None` while the node searches for others.
+    pub(super) unlisted: Option<Vec<PeerId>>,
+    pub(super) has_catalog: bool,
+    list: List,
+    /// The registrars on this node's list and, transitively, on their lists.
+    listed: BTreeSet<PeerId>,
+    ping_at: Instant,
+    pub(super) outputs: VecDeque<Output>,
+}
+
+impl Peers {
+    pub(super) fn new(now: Instant, config: Config) -> Self {
+        Self {
+            config,
+            lookups: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            links: BTreeMap::new(),
+            unlisted: None,
+            has_catalog: false,
+            list: List::default(),
+            listed: BTreeSet::new(),
+            ping_at: now,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    pub(super) const fn list(&self) -> &List {
+        &self.list
+    }
+
+    pub(super) const fn listed(&self) -> &BTreeSet<PeerId> {
+        &self.listed
+    }
+
+    pub(super) const fn expected(&self) -> Option<u32> {
+        self.config.expect
+    }
+
+    pub(super) fn connected(&self) -> impl Iterator<Item = PeerId> {
+        let links = self.links.iter();
+        links.filter_map(|(peer, link)| matches!(link, Link::Up { .. }).then_some(*peer))
+    }
+
+    pub(super) fn status(&self, peer: &PeerId) -> Option<&Status> {
+        match self.links.get(peer)? {
+            Link::Up { status, .. } => status.as_ref(),
+            Link::Down(_) => None,
+        }
+    }
+
+    /// Returns whether `agreeing` contains a quorum of this node's list.
+    ///
+    /// A registrar counts only if its own list has a quorum too. Otherwise two nodes that list
+    /// different members of one network would have disjoint quorums.
+    pub(super) fn has_quorum(
+        &self,
+        mut agreeing: BTreeSet<PeerId>,
+        is_overdue: bool,
+        allows_fallback: bool,
+    ) -> bool {
+        let is_overdue = is_overdue || mutant!(self.config, MajorityOfAddresses);
+        let has_quorum = |list: &List, agreeing: &BTreeSet<PeerId>| {
+            (allows_fallback || !list.is_fallback) && list.has_quorum(agreeing, is_overdue)
+        };
+        agreeing.retain(|peer| self.listed.contains(peer));
+        while !mutant!(self.config, ListNotFollowed) {
+            let lacks_quorum = |peer: &&PeerId| {
+                let status = self.status(peer);
+                !status.is_some_and(|status| has_quorum(&status.list, &agreeing))
+            };
+            let Some(peer) = agreeing.iter().find(lacks_quorum).copied() else {
+                break;
+            };
+            agreeing.remove(&peer);
+        }
+        let expected = self.config.expect.unwrap_or(0) as usize;
+        has_quorum(&self.list, &agreeing) && agreeing.len() >= expected
+    }
+
+    /// Returns the name of each unreachable bootstrap peer, and since when it is unreachable.
+    pub(super) fn unreachable(&self) -> Vec<(String, Instant)> {
+        let names = self.lookups.iter().filter(|(_, it)| it.found.is_empty());
+        let names = names.filter_map(|(hosts, it)| Some((hosts.first()?.to_string(), it.down.since)));
+        let used = self.config.list.iter().flat_map(|entry| self.family(entry));
+        let addresses = used.filter_map(|at| {
+            let address = self.addresses.get(&at).filter(|it| it.peer.is_none())?;
+            Some((at.first()?.to_string(), address.down.since))
+        });
+        let peers = self.listed.iter().filter_map(|peer| match self.links.get(peer)? {
+            Link::Down(down) => Some((peer.short(), down.since)),
+            Link::Up { .. } => None,
+        });
+        names.chain(addresses).chain(peers).collect()
+    }
+
+    // ---- Inputs ----
+
+    pub(super) fn resolved(&mut self, hosts: &[HostAddr], mut found: Vec<SocketAddr>) {
+        // The last answer remains valid while the name service fails.
+        if let Some(lookup) = self.lookups.get_mut(hosts).filter(|_| !found.is_empty()) {
+            found.sort_unstable();
+            found.dedup();
+            lookup.found = found;
+        }
+    }
+
+    pub(super) fn identified(&mut self, at: &[SocketAddr], peer: PeerId) {
+        if let Some(address) = self.addresses.get_mut(at) {
+            address.peer = Some(peer);
+        }
+    }
+
+    /// Records an open link, and returns whether the link is wanted.
+    pub(super) fn connect(&mut self, now: Instant, peer: PeerId) -> bool {
+        let Some(link) = self.links.get_mut(&peer) else {
+            self.outputs.push_back(Output::Disconnect(peer));
+            return false;
+        };
+        *link = Link::Up {
+            heard_at: now,
+            status: None,
+        };
+        true
+    }
+
+    pub(super) fn disconnected(&mut self, now: Instant, peer: PeerId) {
+        let Some(Link::Up { heard_at, .. }) = self.links.get(&peer) else {
+            return;
+        };
+        // The delay prevents a busy loop if the peer closes each link immediately.
+        let mut down = Down::new(*heard_at);
+        down.retry_at = now + RETRY.nth(0) / 4;
+        self.links.insert(peer, Link::Down(down));
+        self.forget_addresses(peer, down);
+    }
+
+    /// Forgets where `peer` has answered, because another node may have replaced it.
+    fn forget_addresses(&mut self, peer: PeerId, down: Down) {
+        let addresses = self.addresses.values_mut();
+        for address in addresses.filter(|it| it.peer == Some(peer)) {
+            *address = Address { peer: None, down };
+        }
+    }
+
+    /// Records a message from `peer`, and returns whether its link is open.
+    pub(super) fn heard(&mut self, now: Instant, peer: PeerId, new: Option<&Status>) -> bool {
+        let Some(Link::Up { heard_at, status }) = self.links.get_mut(&peer) else {
+            return false;
+        };
+        *heard_at = now;
+        if new.is_some() {
+            *status = new.cloned();
+        }
+        true
+    }
+
+    /// Retries everything that is down soon, because a node has just started.
+    pub(super) fn retry_soon(&mut self, now: Instant) {
+        let links = self.links.values_mut().filter_map(|link| match link {
+            Link::Down(down) => Some(down),
+            Link::Up { .. } => None,
+        });
+        let addresses = self.addresses.values_mut().map(|it| &mut it.down);
+        let lookups = self.lookups.values_mut().map(|it| &mut it.down);
+        for down in links.chain(addresses).chain(lookups) {
+            down.retry_at = down.retry_at.min(now + RETRY.nth(0) / 10);
+        }
+    }
+
+    // ---- Maintenance ----
+
+    /// Closes all links. The list keeps its last value.
+    pub(super) fn stop(&mut self) {
+        let links = std::mem::take(&mut self.links);
+        self.outputs.extend(links.into_keys().map(Output::Disconnect));
+        self.addresses.clear();
+        self.lookups.clear();
+    }
+
+    /// Updates the list, opens and closes links, and sends heartbeats.
+    pub(super) fn update(&mut self, now: Instant) {
+        self.send_heartbeats(now);
+        self.update_addresses(now);
+        let mut wanted = self.update_list(now);
+        // Another node may list this one, so the local registrar always records this node's claims.
+        wanted.insert(self.config.local);
+        let unwanted = self.links.extract_if(.., |peer, _| !wanted.contains(peer));
+        self.outputs.extend(unwanted.map(|(peer, _)| Output::Disconnect(peer)));
+        for peer in wanted {
+            let link = self.links.entry(peer).or_insert(Link::Down(Down::new(now)));
+            if let Link::Down(down) = link
+                && down.is_due(now)
+            {
+                let down = *down;
+                self.outputs.push_back(Output::Connect(peer));
+                if now.since(down.since) >= LINK_TIMEOUT {
+                    self.forget_addresses(peer, down);
+                }
+            }
+        }
+    }
+
+    fn send_heartbeats(&mut self, now: Instant) {
+        if now < self.ping_at {
+            return;
+        }
+        self.ping_at = now + HEARTBEAT_INTERVAL;
+        for peer in self.connected().collect::<Vec<_>>() {
+            let link = &self.links[&peer];
+            if matches!(link, Link::Up { heard_at, .. } if now.since(*heard_at) >= LINK_TIMEOUT) {
+                self.outputs.push_back(Output::Disconnect(peer));
+                self.disconnected(now, peer);
+            } else {
+                let ping = Request(ToRegistrar::Ping);
+                self.outputs.push_back(Output::Request(peer, ping));
+            }
+        }
+    }
+
+    fn update_addresses(&mut self, now: Instant) {
+        let mut wanted = BTreeSet::new();
+        for entry in &self.config.list {
+            wanted.extend(self.families(entry).into_iter().flatten());
+            let ListEntry::Names(hosts) = entry else {
+                continue;
+            };
+            let used = self.family(entry);
+            let is_complete = !used.is_empty() && used.iter().all(|at| self.peer_at(at).is_some());
+            let lookup = self.lookups.entry(hosts.clone()).or_insert(Lookup {
+                found: Vec::new(),
+                down: Down::new(now),
+            });
+            if lookup.down.is_due(now) {
+                self.outputs.push_back(Output::Resolve(hosts.clone()));
+                if is_complete {
+                    lookup.down = Down::new(now + RESOLVE_INTERVAL);
+                }
+            }
+        }
+        self.addresses.retain(|at, _| wanted.contains(at));
+        for at in wanted {
+            let address = self.addresses.entry(at.clone()).or_insert(Address {
+                peer: None,
+                down: Down::new(now),
+            });
+            if address.peer.is_none() && address.down.is_due(now) {
+                self.outputs.push_back(Output::Identify(at));
+            }
+        }
+    }
+
+    fn peer_at(&self, at: &[SocketAddr]) -> Option<PeerId> {
+        self.addresses.get(at)?.peer
+    }
+
+    /// Returns the addresses of an entry's nodes, for each IP family that has any.
+    fn families(&self, entry: &ListEntry) -> Vec<Vec<Vec<SocketAddr>>> {
+        let hosts = match entry {
+            ListEntry::Peer(..) => return Vec::new(),
+            ListEntry::Addresses(at) => return vec![vec![at.clone()]],
+            ListEntry::Names(hosts) => hosts,
+        };
+        let found = self.lookups.get(hosts).map_or(&[][..], |it| &it.found);
+        let families = found.chunk_by(|one, other| one.is_ipv4() == other.is_ipv4());
+        let seats = |all: &[SocketAddr]| all.iter().take(ADDRESSES_MAX).map(|at| vec![*at]).collect();
+        families.map(seats).collect()
+    }
+
+    /// Returns the addresses of the IP family in which most nodes answer.
+    fn family(&self, entry: &ListEntry) -> Vec<Vec<SocketAddr>> {
+        let answers = |all: &Vec<Vec<SocketAddr>>| all.iter().filter_map(|at| self.peer_at(at)).count();
+        let families = self.families(entry).into_iter().rev();
+        families.max_by_key(answers).unwrap_or_default()
+    }
+
+    /// Returns for how long the link to `peer` has been down.
+    fn downtime(&self, now: Instant, peer: &PeerId) -> Duration {
+        match self.links.get(peer) {
+            Some(Link::Down(down)) => now.since(down.since),
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn seats(&self, now: Instant, entry: &ListEntry) -> Vec<Seat> {
+        let seat = |peer, downtime| Seat {
+            peer,
+            has_failed: downtime >= FAILURE_TIMEOUT,
+        };
+        let seat_at = |at: &Vec<SocketAddr>| match self.addresses.get(at) {
+            Some(Address { peer: None, down }) => seat(None, now.since(down.since)),
+            address => seat(address.and_then(|it| it.peer), Duration::ZERO),
+        };
+        match (entry, self.family(entry)) {
+            (ListEntry::Peer(peer, _), _) => vec![seat(Some(*peer), self.downtime(now, peer))],
+            (_, family) if family.is_empty() => vec![seat(None, Duration::ZERO)],
+            (_, family) => family.iter().map(seat_at).collect(),
+        }
+    }
+
+    /// Computes the list, and returns the registrars to which the node needs links.
+    fn update_list(&mut self, now: Instant) -> BTreeSet<PeerId> {
+        let entries = self.config.list.iter().map(|entry| self.seats(now, entry));
+        let mut list = List {
+            entries: entries.collect(),
+            is_fallback: false,
+        };
+        list.deduplicate();
+        let mut wanted: BTreeSet<PeerId> = list.peers().collect();
+        // Any node may be used as a bootstrap peer, and may leave permanently.
+        let is_orphaned = matches!(&list.entries[..], [seats] if seats.iter().all(|it| it.has_failed))
+            && self.has_catalog
+            && self.config.expect.is_none();
+        if list.entries.is_empty() || is_orphaned {
+            list.entries.clear();
+            list.is_fallback = is_orphaned;
+            for peer in self.unlisted.iter().flatten() {
+                if list.entries.len() == UNLISTED_SEATS {
+                    break;
+                }
+                wanted.insert(*peer);
+                if self.downtime(now, peer) < UNLISTED_TIMEOUT {
+                    list.entries.push(self.seats(now, &ListEntry::Peer(*peer, false)));
+                }
+            }
+        }
+        if list.is_fallback != self.list.is_fallback {
+            self.outputs.push_back(Output::Advertise(list.is_fallback));
+        }
+        let mut queue: VecDeque<PeerId> = list.peers().collect();
+        self.list = list;
+        self.listed.clear();
+        while let Some(peer) = queue.pop_front() {
+            if self.listed.len() < LINKS_MAX && self.listed.insert(peer) {
+                queue.extend(self.status(&peer).into_iter().flat_map(|it| it.list.peers()));
+            }
+        }
+        wanted.extend(&self.listed);
+        wanted
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let links = self.links.values().map(|link| match link {
+            Link::Down(down) => down.retry_at,
+            Link::Up { .. } => self.ping_at,
+        });
+        let addresses = self.addresses.values().filter(|it| it.peer.is_none());
+        let lookups = self.lookups.values().map(|it| it.down.retry_at);
+        links.chain(addresses.map(|it| it.down.retry_at)).chain(lookups).min()
+    }
+}

@@ -1,0 +1,137 @@
+//! Signatures that a registrar can verify without knowing any key of the group.
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, SecretKey, Signature};
+
+use crate::Generation;
+use crate::keys::{GroupKey, PublicKey, WriteAccess};
+
+/// The maximum number of generations in a tombstone or a registration.
+pub(super) const GENERATIONS_MAX: usize = 32;
+
+/// Signs on behalf of a group's writers. The prover of a reader signs nothing.
+#[derive(Clone, Debug)]
+pub struct Prover(Option<(PublicKey, SecretKey)>);
+
+/// Proves that one run of one node may write to a group. Another node cannot replay it, because
+/// the link authenticates the sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Credential(PublicKey, Signature);
+
+/// A writer's statement that generations of a group are deleted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tombstone {
+    pub(super) epoch: u32,
+    pub(super) generations: Vec<Generation>,
+    proof: Credential,
+}
+
+impl Prover {
+    /// Creates the prover of a node that has `access` to the group of `key`.
+    #[must_use]
+    pub fn new(key: &GroupKey, access: &WriteAccess) -> Self {
+        let signer = match access {
+            WriteAccess::Open => key.signer(),
+            WriteAccess::Writer(key) => key.signer(),
+            WriteAccess::Reader(_) => return Self(None),
+        };
+        Self(Some((key.public_key(access.verifier().as_ref()), signer)))
+    }
+
+    pub(super) fn credential(&self, node: PeerId, run: Incarnation) -> Option<Credential> {
+        self.sign(sender(node, run))
+    }
+
+    pub(super) fn tombstone(&self, epoch: u32, generations: Vec<Generation>) -> Option<Tombstone> {
+        Some(Tombstone {
+            proof: self.sign(deletion(epoch, &generations))?,
+            epoch,
+            generations,
+        })
+    }
+
+    fn sign(&self, message: Digest) -> Option<Credential> {
+        let (public, signer) = self.0.as_ref()?;
+        Some(Credential(*public, signer.sign(&signed(public, message))))
+    }
+}
+
+impl Credential {
+    /// Returns whether the credential was issued for this run of `node` in `group`.
+    pub(super) fn proves(&self, group: GroupId, node: PeerId, run: Incarnation) -> bool {
+        self.verifies(group, sender(node, run))
+    }
+
+    fn verifies(&self, group: GroupId, message: Digest) -> bool {
+        let Self(public, signature) = self;
+        public.group_id() == group && public.verify(&signed(public, message), signature)
+    }
+}
+
+impl Tombstone {
+    pub(super) fn is_valid(&self, group: GroupId) -> bool {
+        let message = deletion(self.epoch, &self.generations);
+        self.generations.len() <= GENERATIONS_MAX && self.proof.verifies(group, message)
+    }
+}
+
+/// The tombstones of a group's most recent deletions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tombstones(Vec<Tombstone>);
+
+impl Tombstones {
+    const MAX: usize = 8;
+
+    /// Adds the valid tombstones of `other`, and returns whether the set has changed.
+    pub(super) fn merge(&mut self, group: GroupId, other: &Self) -> bool {
+        let others = other.0.iter().take(Self::MAX);
+        others.fold(false, |changed, it| self.insert(group, it) | changed)
+    }
+
+    /// Adds a tombstone if it is valid and recent enough, and returns whether the set has changed.
+    pub(super) fn insert(&mut self, group: GroupId, tombstone: &Tombstone) -> bool {
+        if self.contains(tombstone) || !tombstone.is_valid(group) {
+            return false;
+        }
+        self.0.push(tombstone.clone());
+        // The order is total, so all nodes retain the same tombstones.
+        let order = |it: &Tombstone| (it.epoch, it.generations.clone());
+        self.0.sort_by_key(|it| std::cmp::Reverse(order(it)));
+        self.0.truncate(Self::MAX);
+        self.contains(tombstone)
+    }
+
+    pub(super) fn contains(&self, tombstone: &Tombstone) -> bool {
+        self.0.contains(tombstone)
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn generations(&self) -> impl Iterator<Item = Generation> {
+        self.0.iter().flat_map(|it| &it.generations).copied()
+    }
+
+    /// Returns the highest deleted epoch.
+    pub(super) fn epoch(&self) -> Option<u32> {
+        self.0.iter().map(|it| it.epoch).max()
+    }
+}
+
+/// Binds a message to its group, because several groups can share a write key.
+fn signed(public: &PublicKey, message: Digest) -> [u8; 32] {
+    let group = public.group_id();
+    *Digest::of("smalti creation", &[group.as_bytes(), message.as_bytes()]).as_bytes()
+}
+
+fn sender(node: PeerId, run: Incarnation) -> Digest {
+    Digest::of("smalti creation sender", &[node.as_bytes(), run.as_bytes()])
+}
+
+fn deletion(epoch: u32, generations: &[Generation]) -> Digest {
+    let epoch = epoch.to_be_bytes();
+    let generations = generations.iter().map(|it| &it.0.as_bytes()[..]);
+    let parts: Vec<&[u8]> = generations.chain([&epoch[..]]).collect();
+    Digest::of("smalti tombstone", &parts)
+}

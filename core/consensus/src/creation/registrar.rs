@@ -1,0 +1,494 @@
+//! The registrar: stores the statements of its clients, and sends them its view of their groups.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::LINK_TIMEOUT;
+use super::io::{Config, Output};
+use super::messages::{
+    Export, Obstacle, Reply, Row, Stage, Statement, Status, Stored, ToClient, ToRegistrar, View,
+};
+use super::proof::GENERATIONS_MAX;
+use super::table::{Entry, Moment, Slot};
+use crate::Claim;
+
+/// The maximum number of groups of one client.
+const GROUPS_PER_CLIENT_MAX: usize = 4_096;
+/// The maximum number of groups in the table, and the maximum number of rows.
+const TABLE_MAX: usize = 65_536;
+/// The maximum number of rows in one part of the table.
+const PART_ROWS_MAX: usize = 64;
+/// The interval at which rows expire even if no client waits for their group.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// An open link from a client.
+#[derive(Debug)]
+struct Session {
+    incarnation: Incarnation,
+    name: Option<Digest>,
+    started: Moment,
+    heard_at: Instant,
+    groups: BTreeMap<GroupId, Watch>,
+}
+
+/// A client's interest in one group.
+#[derive(Debug, Default)]
+struct Watch {
+    is_accepted: bool,
+    /// The client's credential was verified on this link.
+    is_writer: bool,
+    sent: Option<View>,
+}
+
+#[derive(Debug)]
+pub(super) struct Registrar {
+    config: Config,
+    status: Status,
+    sessions: BTreeMap<PeerId, Session>,
+    table: BTreeMap<GroupId, Entry>,
+    /// An upper bound of the number of rows, which each sweep makes exact.
+    rows: usize,
+    /// The source of versions.
+    counter: u64,
+    /// The value of the counter when this registrar last served a first sync.
+    synced_at: u64,
+    /// The groups whose views may have changed.
+    dirty: BTreeSet<GroupId>,
+    /// The groups that a client wants to create or confirm.
+    contended: BTreeSet<GroupId>,
+    sweep_at: Instant,
+    disk: Disk,
+    /// A client lists this node by a DNS name.
+    pub(super) is_listed_by_name: bool,
+    pub(super) outputs: VecDeque<Output>,
+}
+
+/// The progress of saving the table.
+#[derive(Debug, Default)]
+struct Disk {
+    /// The table that the next save writes.
+    groups: BTreeMap<GroupId, Export>,
+    /// The number of changes so far, in the save in progress, and in the last completed save.
+    changes: u64,
+    saving: u64,
+    saved: u64,
+    /// Replies, each with the number of changes that must be durable first.
+    held: VecDeque<(u64, PeerId, ToClient)>,
+}
+
+impl Registrar {
+    pub(super) fn new(now: Instant, config: Config, stored: Stored) -> Self {
+        let mut registrar = Self {
+            config,
+            status: Status::default(),
+            sessions: BTreeMap::new(),
+            table: BTreeMap::new(),
+            rows: 0,
+            counter: 0,
+            synced_at: 0,
+            dirty: BTreeSet::new(),
+            contended: BTreeSet::new(),
+            sweep_at: now + SWEEP_INTERVAL,
+            disk: Disk::default(),
+            is_listed_by_name: false,
+            outputs: VecDeque::new(),
+        };
+        if stored.is_serving {
+            registrar.status.stage = Stage::Serving;
+        }
+        registrar.disk.groups = stored.groups.iter().cloned().collect();
+        registrar.import(now, stored.groups);
+        registrar
+    }
+
+    pub(super) const fn stage(&self) -> Stage {
+        self.status.stage
+    }
+
+    pub(super) fn has_remote_clients(&self) -> bool {
+        self.sessions.keys().any(|peer| *peer != self.config.local)
+    }
+
+    pub(super) fn is_contended(&self) -> bool {
+        !self.contended.is_empty()
+    }
+
+    pub(super) fn set_status(&mut self, status: Status) {
+        if status == self.status {
+            return;
+        }
+        if status.stage != self.status.stage {
+            self.dirty.extend(&self.contended);
+            self.disk.changes += u64::from(self.config.has_disk && status.stage == Stage::Serving);
+        }
+        self.status = status;
+        for peer in self.sessions.keys() {
+            let status = Reply(ToClient::Status(self.status.clone()));
+            self.outputs.push_back(Output::Reply(*peer, status));
+        }
+    }
+
+    // ---- Requests ----
+
+    pub(super) fn handle(&mut self, now: Instant, peer: PeerId, request: ToRegistrar) {
+        if let ToRegistrar::Hello {
+            incarnation,
+            name,
+            uptime,
+            by_name,
+        } = request
+        {
+            self.is_listed_by_name |= by_name;
+            return self.open(now, peer, incarnation, name, uptime);
+        }
+        let Some(session) = self.sessions.get_mut(&peer) else {
+            return;
+        };
+        session.heard_at = now;
+        match request {
+            ToRegistrar::Hello { .. } => {}
+            ToRegistrar::Ping => self.send(peer, ToClient::Pong),
+            ToRegistrar::Sync => self.send_table(now, peer),
+            ToRegistrar::State(group, statement) => self.state(now, peer, group, *statement),
+            ToRegistrar::Leave(group, sequence) => {
+                session.groups.remove(&group);
+                let entry = self.table.get_mut(&group);
+                // The row stays until it expires, so that a sync cannot revive an older one.
+                if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
+                    (slot.row.claim, slot.row.is_attempt) = (Claim::None, false);
+                    slot.row.sequence = sequence;
+                    slot.heard = Some(Moment::new(now, Duration::ZERO));
+                    self.dirty.insert(group);
+                }
+            }
+        }
+    }
+
+    fn open(
+        &mut self,
+        now: Instant,
+        peer: PeerId,
+        incarnation: Incarnation,
+        name: Option<Digest>,
+        uptime: Duration,
+    ) {
+        self.close(peer);
+        // A restart ends the attempts and the in-memory memberships of the earlier run.
+        for (group, entry) in &mut self.table {
+            let slot = entry.slots.get(&peer);
+            if slot.is_some_and(|slot| slot.row.incarnation != incarnation) {
+                entry.slots.remove(&peer);
+                self.dirty.insert(*group);
+            }
+        }
+        let session = Session {
+            incarnation,
+            name,
+            started: Moment::new(now, uptime),
+            heard_at: now,
+            groups: BTreeMap::new(),
+        };
+        self.sessions.insert(peer, session);
+        self.send(peer, ToClient::Status(self.status.clone()));
+    }
+
+    pub(super) fn close(&mut self, peer: PeerId) {
+        let Some(session) = self.sessions.remove(&peer) else {
+            return;
+        };
+        self.disk.held.retain(|(_, to, _)| *to != peer);
+        for group in session.groups.into_keys() {
+            let entry = self.table.get_mut(&group);
+            if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
+                slot.heard = Some(Moment::new(session.heard_at, Duration::ZERO));
+                self.dirty.insert(group);
+            }
+        }
+    }
+
+    fn state(&mut self, now: Instant, peer: PeerId, group: GroupId, statement: Statement) {
+        let has_room = self.has_room(peer, group);
+        let Some(session) = self.sessions.get_mut(&peer) else {
+            return;
+        };
+        if !has_room {
+            let view = View {
+                sequence: statement.sequence,
+                obstacle: Some(Obstacle::Full),
+                ..View::default()
+            };
+            return self.send(peer, ToClient::View(group, Box::new(view)));
+        }
+        let watch = session.groups.entry(group).or_default();
+        // Otherwise a reader could block a group's creation forever with one message.
+        let mut credential = statement.credential.iter();
+        watch.is_writer = watch.is_writer
+            || credential.any(|it| it.proves(group, peer, session.incarnation))
+            || mutant!(self.config, ClaimNotVerified);
+        let claim = match statement.claim {
+            Claim::Member(it) if it.replaces.len() >= GENERATIONS_MAX => Claim::None,
+            claim if watch.is_writer || claim == Claim::Certified => claim,
+            _ => Claim::None,
+        };
+        let attempt = statement.attempt.filter(|_| watch.is_writer);
+
+        let entry = self.table.entry(group).or_default();
+        entry.add_tombstones(group, &statement.tombstones);
+        entry.expire(now, &self.config);
+        // An unchanged version proves that the registrar has learned nothing since the query. The
+        // absence of rows does not, because rows expire and registrars restart.
+        let version = entry.version.max(self.synced_at);
+        let is_current = |it: Option<u64>| it == Some(version) || mutant!(self.config, VersionNotCompared);
+        watch.is_accepted = attempt.is_some_and(|it| is_current(it.version))
+            && self.status.stage.serves(statement.storage)
+            && entry.obstacle(peer).is_none();
+        let row = Row {
+            incarnation: session.incarnation,
+            sequence: statement.sequence,
+            name: session.name.filter(|_| watch.is_writer),
+            storage: statement.storage,
+            claim,
+            is_attempt: attempt.is_some(),
+        };
+        let slot = Slot {
+            row,
+            heard: None,
+            started: Some(session.started),
+        };
+        self.insert(group, peer, slot);
+    }
+
+    fn has_room(&mut self, peer: PeerId, group: GroupId) -> bool {
+        let groups = self.sessions.get(&peer).map(|session| &session.groups);
+        groups.is_some_and(|it| it.contains_key(&group))
+            || (groups.is_some_and(|it| it.len() < GROUPS_PER_CLIENT_MAX)
+                && self.rows < TABLE_MAX
+                && self.make_room(group))
+    }
+
+    /// Evicts the tombstones of a deleted group if the table is full.
+    fn make_room(&mut self, group: GroupId) -> bool {
+        if self.table.len() < TABLE_MAX || self.table.contains_key(&group) {
+            return true;
+        }
+        let mut deleted = self.table.extract_if(.., |_, it| it.has_only_tombstones());
+        let evicted = deleted.next().map(|(group, _)| group);
+        self.dirty.extend(evicted);
+        evicted.is_some()
+    }
+
+    fn insert(&mut self, group: GroupId, peer: PeerId, slot: Slot) {
+        let entry = self.table.entry(group).or_default();
+        if slot.row.blocks() {
+            self.counter += 1;
+            entry.version = self.counter;
+        }
+        self.rows += usize::from(!entry.slots.contains_key(&peer));
+        entry.insert(peer, slot);
+        self.dirty.insert(group);
+    }
+
+    // ---- First sync ----
+
+    fn send_table(&mut self, now: Instant, peer: PeerId) {
+        // The peer may have accepted an attempt before it lost its state. That acceptance must not
+        // form a quorum with one that this registrar grants after the peer has read its table.
+        if !mutant!(self.config, VersionSurvivesSync) {
+            self.counter += 1;
+            self.synced_at = self.counter;
+            self.dirty.extend(&self.contended);
+        }
+        let (mut part, mut rows) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        for (group, entry) in &self.table {
+            let mut export = entry.export(|peer, slot| self.silence(now, peer, slot));
+            while export != Export::default() {
+                let rest = export.rows.split_off(export.rows.len().min(PART_ROWS_MAX));
+                rows += export.rows.len() + 8;
+                part.push((*group, std::mem::take(&mut export)));
+                export.rows = rest;
+                if rows >= PART_ROWS_MAX {
+                    parts.push(std::mem::take(&mut part));
+                    rows = 0;
+                }
+            }
+        }
+        for part in parts.into_iter().chain((!part.is_empty()).then_some(part)) {
+            self.send(peer, ToClient::Table(part));
+        }
+        self.send(peer, ToClient::TableEnd(self.stage() == Stage::Serving));
+    }
+
+    fn silence(&self, now: Instant, peer: &PeerId, slot: &Slot) -> Duration {
+        match (slot.heard, self.sessions.get(peer)) {
+            (Some(heard), _) => heard.age(now),
+            (None, session) => session.map_or(Duration::ZERO, |it| now.since(it.heard_at)),
+        }
+    }
+
+    /// Adds rows from the disk or from another registrar, unless newer ones are known.
+    pub(super) fn import(&mut self, now: Instant, groups: Vec<(GroupId, Export)>) {
+        for (group, export) in groups {
+            if !self.make_room(group) {
+                continue;
+            }
+            self.counter += 1;
+            let entry = self.table.entry(group).or_default();
+            entry.version = self.counter;
+            entry.add_tombstones(group, &export.tombstones);
+            if let Some(record) = export.record {
+                entry.register(record, false);
+            }
+            self.dirty.insert(group);
+            for (peer, row, silence) in export.rows {
+                if self.rows < TABLE_MAX && !self.is_outdated(now, group, peer, &row, silence) {
+                    let slot = Slot {
+                        row,
+                        heard: Some(Moment::new(now, silence)),
+                        started: None,
+                    };
+                    self.insert(group, peer, slot);
+                }
+            }
+        }
+    }
+
+    fn is_outdated(
+        &self,
+        now: Instant,
+        group: GroupId,
+        peer: PeerId,
+        row: &Row,
+        silence: Duration,
+    ) -> bool {
+        let has_restarted = match self.sessions.get(&peer) {
+            _ if peer == self.config.local => row.incarnation != self.config.incarnation,
+            // A row that is loaded from a disk seems recent, so an open session takes precedence
+            // unless the session may be dead.
+            Some(it) if it.incarnation != row.incarnation => {
+                now.since(it.heard_at) <= silence || it.started.age(now) < LINK_TIMEOUT
+            }
+            _ => false,
+        };
+        let slot = self.table.get(&group).and_then(|it| it.slots.get(&peer));
+        has_restarted
+            || slot.is_some_and(|it| it.row.incarnation == row.incarnation && it.row.sequence >= row.sequence)
+    }
+
+    // ---- Time ----
+
+    /// Closes dead sessions and expires rows.
+    pub(super) fn tick(&mut self, now: Instant) {
+        let dead = self.sessions.iter();
+        let dead = dead.filter(|(_, session)| now.since(session.heard_at) >= LINK_TIMEOUT);
+        for peer in dead.map(|(peer, _)| *peer).collect::<Vec<_>>() {
+            self.close(peer);
+            self.outputs.push_back(Output::CloseSession(peer));
+        }
+        self.dirty.extend(&self.contended);
+        if now >= self.sweep_at {
+            self.sweep_at = now + SWEEP_INTERVAL;
+            self.dirty.extend(self.table.keys());
+            self.rows = self.table.values().map(|entry| entry.slots.len()).sum();
+        }
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let is_idle = self.sessions.is_empty() && self.rows == 0;
+        (!is_idle).then_some(self.sweep_at)
+    }
+
+    // ---- Replies ----
+
+    /// Saves the changed groups and sends their views.
+    pub(super) fn flush(&mut self, now: Instant) {
+        while let Some(group) = self.dirty.pop_first() {
+            let mut entry = self.table.remove(&group).unwrap_or_default();
+            entry.expire(now, &self.config);
+            self.store(group, &entry);
+            self.send_views(group, &entry);
+            if !entry.is_empty() {
+                self.table.insert(group, entry);
+            }
+        }
+        let disk = &mut self.disk;
+        if disk.saving == disk.saved && disk.changes > disk.saved {
+            disk.saving = disk.changes;
+            self.outputs.push_back(Output::Save(Stored {
+                is_serving: self.status.stage == Stage::Serving,
+                groups: disk.groups.clone().into_iter().collect(),
+            }));
+        }
+        // A registrar with stored state skips the first sync, so it must not acknowledge a row that
+        // a crash can erase.
+        let is_early = mutant!(self.config, ReplyBeforeSave);
+        let ready = disk.held.iter().take_while(|it| it.0 <= disk.saved || is_early);
+        for (_, peer, reply) in disk.held.drain(..ready.count()) {
+            self.outputs.push_back(Output::Reply(peer, Reply(reply)));
+        }
+    }
+
+    pub(super) const fn saved(&mut self) {
+        self.disk.saved = self.disk.saving;
+    }
+
+    fn store(&mut self, group: GroupId, entry: &Entry) {
+        if !self.config.has_disk {
+            return;
+        }
+        let stored = Some(entry.stored()).filter(|it| *it != Export::default());
+        if stored.as_ref() != self.disk.groups.get(&group) {
+            self.disk.changes += 1;
+            match stored {
+                Some(stored) => self.disk.groups.insert(group, stored),
+                None => self.disk.groups.remove(&group),
+            };
+        }
+    }
+
+    fn send_views(&mut self, group: GroupId, entry: &Entry) {
+        self.contended.remove(&group);
+        for (peer, slot) in &entry.slots {
+            let session = self.sessions.get_mut(peer);
+            let Some(watch) = session.and_then(|it| it.groups.get_mut(&group)) else {
+                continue;
+            };
+            let mut view = View {
+                sequence: slot.row.sequence,
+                tombstones: entry.tombstones.clone(),
+                ..View::default()
+            };
+            let is_serving = self.status.stage.serves(slot.row.storage);
+            match &slot.row.claim {
+                Claim::Candidate { .. } => {
+                    self.contended.insert(group);
+                    view.obstacle = entry.obstacle(*peer);
+                    let is_free = is_serving && view.obstacle.is_none();
+                    view.version = is_free.then_some(entry.version.max(self.synced_at));
+                    view.is_accepted = watch.is_accepted;
+                    view.has_readers = entry.has_readers();
+                }
+                Claim::Member(own) if own.unconfirmed.is_some() => {
+                    self.contended.insert(group);
+                    view.obstacle = entry.rivals(own);
+                    view.is_accepted = is_serving && view.obstacle.is_none();
+                }
+                _ => {}
+            }
+            if watch.sent.as_ref() != Some(&view) {
+                watch.sent = Some(view.clone());
+                // While the disk is slow, only the latest view of each client is retained.
+                let held = &mut self.disk.held;
+                held.retain(|(_, to, it)| to != peer || !matches!(it, ToClient::View(of, _) if *of == group));
+                held.push_back((self.disk.changes, *peer, ToClient::View(group, Box::new(view))));
+            }
+        }
+    }
+
+    fn send(&mut self, peer: PeerId, reply: ToClient) {
+        self.outputs.push_back(Output::Reply(peer, Reply(reply)));
+    }
+}

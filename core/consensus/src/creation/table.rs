@@ -1,0 +1,209 @@
+//! A registrar's rows for one group.
+
+use std::collections::BTreeMap;
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::io::Config;
+use super::messages::{Export, Obstacle, Record, Row};
+use super::proof::{GENERATIONS_MAX, Tombstones};
+use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
+use crate::{Claim, Registration, StorageClass, Unconfirmed};
+
+/// The maximum number of members that an obstacle names.
+const NAMED_MAX: usize = 8;
+
+/// A past moment, which may precede the start of this node's clock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Moment {
+    at: Instant,
+    earlier_by: Duration,
+}
+
+impl Moment {
+    pub(super) const fn new(now: Instant, age: Duration) -> Self {
+        Self {
+            at: now,
+            earlier_by: age,
+        }
+    }
+
+    pub(super) const fn age(self, now: Instant) -> Duration {
+        now.since(self.at).saturating_add(self.earlier_by)
+    }
+}
+
+/// A row, and what the registrar knows of its node.
+#[derive(Debug)]
+pub(super) struct Slot {
+    pub(super) row: Row,
+    /// When the node was last heard, or `None` while the session that sent the row is open.
+    pub(super) heard: Option<Moment>,
+    /// When the node's process started, unless the row was imported.
+    pub(super) started: Option<Moment>,
+}
+
+/// A registrar's knowledge of one group.
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    pub(super) slots: BTreeMap<PeerId, Slot>,
+    pub(super) tombstones: Tombstones,
+    record: Option<Record>,
+    /// The value of the registrar's counter when the group last gained a blocking row.
+    pub(super) version: u64,
+}
+
+impl Entry {
+    pub(super) fn is_empty(&self) -> bool {
+        self.tombstones.is_empty() && self.has_only_tombstones()
+    }
+
+    pub(super) fn has_only_tombstones(&self) -> bool {
+        self.slots.is_empty() && self.record.is_none()
+    }
+
+    /// Replaces the row of `peer`.
+    pub(super) fn insert(&mut self, peer: PeerId, slot: Slot) {
+        if let (StorageClass::Durable, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
+            let replaces = self.record.is_some_and(|old| {
+                it.epoch >= old.epoch && it.replaces.contains(&old.generation)
+            });
+            let (generation, epoch) = (it.generation, it.epoch);
+            self.register(Record { generation, epoch }, replaces);
+        }
+        self.slots.insert(peer, slot);
+    }
+
+    /// Stores a durable registration. Of two unrelated generations in one epoch, the first stays.
+    pub(super) fn register(&mut self, record: Record, replaces: bool) {
+        let is_newer = self.record.is_none_or(|old| record.epoch > old.epoch);
+        if (is_newer || replaces) && !self.is_deleted(record) {
+            self.record = Some(record);
+        }
+    }
+
+    pub(super) fn add_tombstones(&mut self, group: GroupId, tombstones: &Tombstones) {
+        self.tombstones.merge(group, tombstones);
+        self.record = self.record.filter(|record| !self.is_deleted(*record));
+    }
+
+    fn is_deleted(&self, record: Record) -> bool {
+        Some(record.epoch) < self.tombstones.epoch()
+            || self.tombstones.generations().any(|it| it == record.generation)
+    }
+
+    /// Removes the rows of nodes that have failed or have a successor with the same name.
+    pub(super) fn expire(&mut self, now: Instant, config: &Config) {
+        if self.slots.values().all(|slot| slot.heard.is_none()) {
+            return;
+        }
+        let names = self.slots.iter().filter_map(|(peer, slot)| {
+            Some((*peer, slot.row.name?, slot.started?.age(now)))
+        });
+        let names: Vec<_> = names.collect();
+        self.slots.retain(|peer, slot| {
+            let Some(silence) = slot.heard.map(|heard| heard.age(now)) else {
+                return true;
+            };
+            let namesakes = names.iter();
+            let namesakes = namesakes.filter(|it| it.0 != *peer && Some(it.1) == slot.row.name);
+            let Some(longest_uptime) = namesakes.map(|it| it.2).max() else {
+                return silence < FAILURE_TIMEOUT;
+            };
+            // Two processes that have held a name at the same time are different nodes, for example
+            // on two machines with the same host name.
+            if longest_uptime >= silence && !mutant!(config, NameProvesTooMuch) {
+                slot.row.name = None;
+                return silence < FAILURE_TIMEOUT;
+            }
+            // A node that is still alive reconnects within the link timeout.
+            silence < LINK_TIMEOUT
+        });
+        if mutant!(config, DurableRegistrationExpires) && self.members().next().is_none() {
+            self.record = None;
+        }
+    }
+
+    fn members(&self) -> impl Iterator<Item = (PeerId, &Registration)> {
+        let members = self.slots.iter();
+        members.filter_map(|(peer, slot)| match &slot.row.claim {
+            Claim::Member(it) if self.tombstones.generations().all(|of| of != it.generation) => {
+                Some((*peer, it))
+            }
+            _ => None,
+        })
+    }
+
+    /// Returns the reason why `client` may not create the group.
+    pub(super) fn obstacle(&self, client: PeerId) -> Option<Obstacle> {
+        registered(self.record, self.members()).or_else(|| {
+            let mut others = self.slots.iter().filter(|(peer, _)| **peer != client);
+            let attempt = others.find(|(_, slot)| slot.row.is_attempt);
+            attempt.map(|(peer, _)| Obstacle::Attempt(*peer))
+        })
+    }
+
+    /// Returns the generations that prevent the confirmation of `own`.
+    pub(super) fn rivals(&self, own: &Registration) -> Option<Obstacle> {
+        let is_rival = |generation, epoch| {
+            generation != own.generation && epoch >= own.epoch && !own.replaces.contains(&generation)
+        };
+        // A recovered generation holds data, so it waits only for another recovery of that data.
+        let is_created = own.unconfirmed == Some(Unconfirmed::Created);
+        let members = self.members().filter(|(_, other)| {
+            let is_sibling = other.replaces.iter().any(|it| own.replaces.contains(it));
+            is_rival(other.generation, other.epoch) && (is_created || is_sibling)
+        });
+        let record = self.record.filter(|it| is_created && is_rival(it.generation, it.epoch));
+        registered(record, members)
+    }
+
+    pub(super) fn has_readers(&self) -> bool {
+        let mut slots = self.slots.values();
+        slots.any(|slot| slot.heard.is_none() && slot.row.claim == Claim::Certified)
+    }
+
+    /// Returns the blocking rows. `silence` returns the time since a slot's node was last heard.
+    pub(super) fn export(&self, silence: impl Fn(&PeerId, &Slot) -> Duration) -> Export {
+        let rows = self.slots.iter().filter(|(_, slot)| slot.row.blocks());
+        let rows = rows.map(|(peer, slot)| (*peer, slot.row.clone(), silence(peer, slot)));
+        Export {
+            record: self.record,
+            tombstones: self.tombstones.clone(),
+            rows: rows.collect(),
+        }
+    }
+
+    /// Returns the state that must survive a restart. The record covers durable members.
+    pub(super) fn stored(&self) -> Export {
+        let mut export = self.export(|_, _| Duration::ZERO);
+        let rows = &mut export.rows;
+        rows.retain(|(_, row, _)| row.is_attempt || row.storage == StorageClass::Volatile);
+        export
+    }
+}
+
+fn registered<'a>(
+    record: Option<Record>,
+    members: impl Iterator<Item = (PeerId, &'a Registration)>,
+) -> Option<Obstacle> {
+    let mut generations = Vec::from_iter(record.map(|it| it.generation));
+    let (mut epoch, mut named) = (record.map_or(0, |it| it.epoch), Vec::new());
+    for (peer, registration) in members {
+        epoch = epoch.max(registration.epoch);
+        if !generations.contains(&registration.generation) && generations.len() < GENERATIONS_MAX {
+            generations.push(registration.generation);
+        }
+        if named.len() < NAMED_MAX {
+            named.push(peer);
+        }
+    }
+    (!generations.is_empty()).then_some(Obstacle::Registered {
+        is_durable: record.is_some(),
+        epoch,
+        generations,
+        members: named,
+    })
+}
