@@ -3,7 +3,7 @@
 use smalti_base::id::{Digest, StoreId};
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, CreationRule};
+use smalti_consensus::Config;
 
 use crate::groups::{COMMAND_TIMEOUT, Storage};
 use crate::tickets::{TicketValidator, Validators};
@@ -28,6 +28,7 @@ pub struct CollectionConfig {
     pub(super) write_secret: Option<WriteKey>,
     pub(super) write_verifier: Option<WriteVerifier>,
     pub(super) validators: Validators,
+    pub(super) join_only: bool,
 }
 
 /// How members of a collection that lack something get it: small gaps from the log, large ones by a snapshot in chunks, both
@@ -91,6 +92,7 @@ impl Default for CollectionConfig {
             write_secret: None,
             write_verifier: None,
             validators: Validators::default(),
+            join_only: false,
         }
     }
 }
@@ -120,10 +122,11 @@ impl CollectionConfig {
         self
     }
 
-    /// How the collection is created where no node has it yet. Default: [`CreationRule::Decider`].
+    /// Prevents this node from creating the collection. See
+    /// [`GroupBuilder::join_only`](crate::groups::GroupBuilder::join_only).
     #[must_use]
-    pub fn with_creation(mut self, rule: CreationRule) -> Self {
-        self.consensus.creation = rule;
+    pub const fn join_only(mut self) -> Self {
+        self.join_only = true;
         self
     }
 

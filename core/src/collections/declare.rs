@@ -133,7 +133,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 /// | --- | --- |
 /// | `durable` | it is kept on disk, which takes a [data directory](crate::NetworkBuilder::with_data_dir) |
 /// | `voters N` | so many writers [decide](crate::collections::CollectionConfig::with_voters), at most |
-/// | `expect N` | it is [created](crate::groups::CreationRule::Expect) by so many nodes or more |
+/// | `join_only` | this node [never creates](crate::collections::CollectionConfig::join_only) it |
 /// | `require_ticket V` | those who open it have a ticket that the [validator](crate::tickets::TicketValidator) `V` takes |
 ///
 /// ```
@@ -146,7 +146,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///     pub Prices = collections::Map<String, u64>, "shop.prices", durable, voters 3;
 /// }
 /// collection!(pub reader Visitors = collections::Set<String>, "shop.visitors");
-/// collection!(writer Log = collections::Vec<String>, "shop.log", expect 3);
+/// collection!(writer Log = collections::Vec<String>, "shop.log", join_only);
 ///
 /// async fn open(network: &Network) -> Result<(WriterOf<Prices>, ReaderOf<Visitors>), OpenError> {
 ///     let prices = Prices::online_writer(network).await?;
@@ -192,14 +192,14 @@ macro_rules! collection {
     (@option $config:ident, voters $count:expr) => {
         $config.with_voters($count)
     };
-    (@option $config:ident, expect $count:expr) => {
-        $config.with_creation($crate::groups::CreationRule::Expect($count))
+    (@option $config:ident, join_only) => {
+        $config.join_only()
     };
     (@option $config:ident, require_ticket $validator:expr) => {
         $config.require_ticket($validator)
     };
     (@option $config:ident, $option:ident $($value:expr)?) => {
-        compile_error!(concat!("a collection has no option `", stringify!($option), "`: there are `durable`, `voters N`, `expect N` and `require_ticket V`"))
+        compile_error!(concat!("a collection has no option `", stringify!($option), "`: there are `durable`, `voters N`, `join_only` and `require_ticket V`"))
     };
 }
 

@@ -18,6 +18,7 @@ use super::opened::{Committed, Opened};
 use super::view::View;
 use super::when::When;
 use crate::collections::kinds::{Batch, Results, Ticket};
+use crate::groups::DeleteError;
 use crate::groups::{
     CommandError, Discarded, Executed, GroupEvent, GroupStatus, QueryError, Snapshot as _,
 };
@@ -241,6 +242,32 @@ impl<C: Collection> Writer<C> {
     /// ```
     pub fn recover(&self) {
         self.opened().recover();
+    }
+
+    /// Deletes the collection and its data on all nodes. This cannot be undone.
+    ///
+    /// All handles of the collection stop, on every node. Opening the collection again creates an
+    /// empty one. See [`Group::delete`](crate::Group::delete) for details.
+    ///
+    /// # Errors
+    /// Fails if the collection has stopped on this node, or if no quorum of the bootstrap peers is
+    /// reachable within the command timeout. The collection may have been deleted in both cases.
+    ///
+    /// # Cancel safety
+    /// The deletion continues if the future is dropped.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// use smalti::collections::{Map, Writer};
+    /// use smalti::groups::DeleteError;
+    ///
+    /// async fn remove_tenant(orders: Writer<Map<u64, String>>) -> Result<(), DeleteError> {
+    ///     orders.delete().await
+    /// }
+    /// ```
+    pub async fn delete(&self) -> Result<(), DeleteError> {
+        self.opened().delete().await
     }
 
     /// A batch of operations, without any yet, for [`commit`](Self::commit).

@@ -20,7 +20,7 @@ use super::error::{OpenError, WriteError};
 use super::member::{Member, Shared};
 use super::view::Seen;
 use crate::collections::kinds::{Batch, Results};
-use crate::groups::{
+use crate::groups::{DeleteError, 
     CommandError, Consistency, Executed, GenerationChange, Group, GroupEvent, GroupStatus,
     QueryError,
 };
@@ -111,6 +111,9 @@ impl Opened {
         }
         if let Some(verifier) = config.write_verifier {
             group = group.with_write_verifier(verifier);
+        }
+        if config.join_only {
+            group = group.join_only();
         }
         let joined = group
             .requiring(config.validators)
@@ -340,6 +343,11 @@ impl Opened {
     /// See [`Reader::take_generation_changes`](super::Reader::take_generation_changes).
     pub(super) fn take_generation_changes(&self) -> Vec<(u64, GenerationChange)> {
         self.group.take_generation_changes()
+    }
+
+    /// See [`Writer::delete`](super::Writer::delete).
+    pub(super) fn delete(&self) -> BoxFuture<'_, Result<(), DeleteError>> {
+        Box::pin(self.group.delete())
     }
 
     /// See [`Writer::recover`](super::Writer::recover).

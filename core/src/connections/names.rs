@@ -26,7 +26,7 @@ impl Connections {
         protocol: Alpn,
     ) -> Result<Arc<dyn Connection>, LinkError> {
         if addresses.is_empty() {
-            let (found, failure) = self.resolve(hosts).await;
+            let (found, failure) = self.resolve(peer, hosts).await;
             if found.is_empty() {
                 return Err(failure.unwrap_or(DialError::NoAddress { peer }).into());
             }
@@ -36,7 +36,7 @@ impl Connections {
             let dial = self.0.endpoint.dial(peer, addresses.clone(), protocol);
             let mut elsewhere = crate::select! {
                 connection = dial => return Ok(connection?),
-                elsewhere = self.moved(hosts, &addresses) => elsewhere,
+                elsewhere = self.moved(peer, hosts, &addresses) => elsewhere,
             };
             add(&mut elsewhere, addresses);
             addresses = elsewhere;
@@ -44,10 +44,10 @@ impl Connections {
     }
 
     /// Completes when the names of `hosts` have addresses that are not among those that are `tried`.
-    async fn moved(&self, hosts: &[HostAddr], tried: &[SocketAddr]) -> Vec<SocketAddr> {
+    async fn moved(&self, peer: Option<PeerId>, hosts: &[HostAddr], tried: &[SocketAddr]) -> Vec<SocketAddr> {
         // Bounded, since some names have other addresses each time they are resolved.
         while !hosts.is_empty() && tried.len() < ADDRESSES_MAX {
-            let (mut found, _) = self.resolve(hosts).await;
+            let (mut found, _) = self.resolve(peer, hosts).await;
             found.retain(|address| !tried.contains(address));
             if !found.is_empty() {
                 return found;
@@ -59,15 +59,32 @@ impl Connections {
         std::future::pending().await
     }
 
-    /// The addresses of `hosts`, and what went wrong last.
-    async fn resolve(&self, hosts: &[HostAddr]) -> (Vec<SocketAddr>, Option<DialError>) {
+    /// Returns all addresses of `hosts`, or none if the lookup fails.
+    pub(crate) async fn resolve_all(&self, hosts: &[HostAddr]) -> Vec<SocketAddr> {
+        self.look_up(hosts).await.0
+    }
+
+    /// Returns the addresses at which to dial `peer`, and the last lookup error.
+    async fn resolve(&self, peer: Option<PeerId>, hosts: &[HostAddr]) -> (Vec<SocketAddr>, Option<DialError>) {
+        let (mut found, failure) = self.look_up(hosts).await;
+        // Resolvers sort a node's own address first, so the node would only ever reach itself.
+        let own = self.0.endpoint.addresses();
+        if peer.is_none() && found.iter().any(|address| !own.contains(address)) {
+            found.retain(|address| !own.contains(address));
+        }
+        let mut addresses = Vec::new();
+        add(&mut addresses, found);
+        (addresses, failure)
+    }
+
+    async fn look_up(&self, hosts: &[HostAddr]) -> (Vec<SocketAddr>, Option<DialError>) {
         let (mut addresses, mut failure) = (Vec::new(), None);
         for host in hosts {
             let resolving = self.tasks().runtime().resolve(host.clone());
             let resolved = self.tasks().timeout(RESOLVE_TIMEOUT, "resolve", resolving);
             let reason = match resolved.await {
                 Some(Ok(found)) if !found.is_empty() => {
-                    add(&mut addresses, found);
+                    addresses.extend(found);
                     continue;
                 }
                 Some(Ok(_)) => "it has no address".to_owned(),

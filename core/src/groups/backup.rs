@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, UniqueId};
 use smalti_base::time::WallTime;
 use smalti_base::wire;
+use smalti_consensus::creation::GroupInput;
 use smalti_consensus::{
     FrozenState, Outcome, RestoreError, RestoreOutcome, RestoreStep, StateMachine as _, Version,
 };
@@ -202,6 +203,9 @@ impl Groups {
     /// Puts a backup in place of the state of a group that this node is in, on all members at the same moment. **What was written since the backup was taken is
     /// lost**, unless another backup has it. Commands that come later find the state of the backup. It may be of another group, where both hold the same.
     ///
+    /// If the node is waiting for a group that no longer exists, the restore [creates](Self::create)
+    /// the group. No member becomes ready before the backup is in place.
+    ///
     /// Gives where in the history of the group it was done. Where it is dropped before it ends, it may be done all the same.
     ///
     /// # Errors
@@ -221,6 +225,8 @@ impl Groups {
             readable.map_err(|RestoreError(why)| BackupError::Unreadable(why))
         })
         .await?;
+        // If the group exists, the steps wait until the node has joined it.
+        let _ = self.force_creation(group, true);
         let bytes = RestoreStep::bytes_of(&backup.state);
         let mut unfinished = Unfinished(Some((self, group)));
         let mut under_way = VecDeque::new();
@@ -240,7 +246,9 @@ impl Groups {
         let digest = RestoreStep::digest(&bytes);
         let put = self.send(group, &RestoreStep::Put { digest })?;
         unfinished.0 = None;
-        outcome(put.await.unwrap_or_default())
+        let version = outcome(put.await.unwrap_or_default())?;
+        self.0.creation.send(group, GroupInput::Restored);
+        Ok(version)
     }
 
     /// Waits until the group has a part.

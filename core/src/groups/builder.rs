@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, CreationRule, Position};
+use smalti_consensus::{Config, Position};
 
 use super::erased::Erased;
 use super::error::JoinError;
@@ -40,6 +40,7 @@ impl Groups {
                 write_verifier: None,
                 config: Config::default(),
                 storage: Storage::InMemory,
+                join_only: false,
                 command_timeout: COMMAND_TIMEOUT,
                 validators: Validators::default(),
             },
@@ -122,10 +123,14 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// How the group is created where no node is in it yet. Nodes that would create it by different
-    /// rules do not create it together, and say so. Default: [`CreationRule::Decider`].
-    pub fn with_creation(mut self, rule: CreationRule) -> Self {
-        self.joining.config.creation = rule;
+    /// Prevents this node from creating the group. By default, a node creates the group if a quorum
+    /// of its bootstrap peers confirms that the group does not exist.
+    ///
+    /// The node waits until the group is created by another node, or by [`Groups::create`] or
+    /// [`Groups::restore`]. Set this option on all nodes before you restore a backup into a new
+    /// cluster, so that the application never sees an empty group.
+    pub const fn join_only(mut self) -> Self {
+        self.joining.join_only = true;
         self
     }
 

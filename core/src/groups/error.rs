@@ -57,6 +57,25 @@ pub enum JoinError {
     ShuttingDown,
 }
 
+/// The error returned by [`Group::delete`](super::Group::delete).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DeleteError {
+    /// This node may only read the group. Nothing was deleted.
+    #[error("failed to delete the group: this node does not have the write key")]
+    ReadOnly,
+    /// The group has stopped on this node. It may have been deleted.
+    #[error("failed to delete the group: {0}")]
+    Stopped(Stopped),
+    /// No quorum of the bootstrap peers has stored the deletion within the command timeout. The
+    /// node keeps trying while it is in the group, so the group may still be deleted.
+    #[error(
+        "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still \
+         be deleted"
+    )]
+    TimedOut,
+}
+
 /// Why a group does nothing any more on this node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -67,6 +86,9 @@ pub enum Stopped {
     /// The node has shut down.
     #[error("the node has shut down")]
     ShutDown,
+    /// The group was deleted. Joining it again creates an empty group.
+    #[error("the group was deleted")]
+    Deleted,
     /// The store failed.
     #[error("{0}")]
     Storage(StorageError),
@@ -109,6 +131,7 @@ pub enum Stopped {
 impl From<StopReason> for Stopped {
     fn from(reason: StopReason) -> Self {
         match reason {
+            StopReason::Deleted => Self::Deleted,
             StopReason::Left => Self::Left,
             StopReason::ShutDown => Self::ShutDown,
             StopReason::Storage(error) => Self::Storage(error),

@@ -27,8 +27,8 @@ pub enum GroupEvent {
     Refused(PeerId, Refusal),
     /// The node belongs to this generation of the group now.
     Joined(Generation),
-    /// It has left a generation of the group for another: one whose creation could never be completed, or one that has lost its quorum and
-    /// in which it had nothing.
+    /// The node has left a generation that was deleted while the node was down, or that has lost its
+    /// quorum before the node received any entry.
     LeftGeneration(Generation),
     /// It follows this leader now, which may be itself; `None` while it knows of none.
     Leader(Option<PeerId>),
@@ -58,8 +58,8 @@ pub enum GroupEvent {
     /// fail as [`Unknown`](super::CommandError::Unknown). Also kept for
     /// [`Group::take_generation_changes`](super::Group::take_generation_changes).
     Recovered(Arc<Recovery>),
-    /// A peer that knows the group's key has another option than this node. Unless that is the rule of creation, the two do not take
-    /// part in the group together.
+    /// A peer that knows the group's key has an incompatible option, so the two nodes ignore each
+    /// other in this group.
     Differs(PeerId, Difference),
     /// A member holds something else than this node does, though both have applied the same entries up to this one. No majority of
     /// voters is known to hold what one of them does: then that one would stop. Look for what differs between the two: memory, disk,
@@ -112,12 +112,7 @@ impl GroupEvent {
                 Self::Recovered(Arc::new((*recovered).into()))
             }
             consensus::Event::Differs(peer, difference) => {
-                let other = peer.short();
-                if difference.is_in_creation() {
-                    tracing::warn!(%group, peer = %other, "another node has other options: {difference}");
-                } else {
-                    tracing::error!(%group, peer = %other, "another node cannot be in one group with this one: {difference}");
-                }
+                tracing::error!(%group, peer = %peer.short(), %difference, "member has incompatible options");
                 Self::Differs(peer, difference)
             }
             consensus::Event::Diverged(peer, index) => {

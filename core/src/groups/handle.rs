@@ -9,7 +9,7 @@ use smalti_base::schema::Schema;
 use smalti_consensus::{Config, Index, Position};
 use tracing::Instrument;
 
-use super::error::{CommandError, QueryError};
+use super::error::{CommandError, DeleteError, QueryError};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChange;
 use super::inbox::Event;
@@ -271,6 +271,31 @@ impl<M: StateMachine> Group<M> {
         // Lost only where the group has stopped already.
         self.membership.tell(Event::Leave);
         self.ended().await;
+    }
+
+    /// Deletes the group and its data on all nodes. This cannot be undone.
+    ///
+    /// The group does not need a quorum of its voters. The deletion is stored on a quorum of the
+    /// bootstrap peers, which forward it to the members. Each member stops with
+    /// [`Stopped::Deleted`](super::Stopped::Deleted) and removes its stored state; a member that is
+    /// down does so when it returns. Joining the group again creates an empty group.
+    ///
+    /// # Errors
+    /// [`DeleteError::ReadOnly`] if this node lacks the write key. After any other error, the group
+    /// may or may not be deleted.
+    ///
+    /// # Cancel safety
+    /// The deletion continues if the future is dropped.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// async fn remove_tenant(tenant: smalti::Group) -> Result<(), smalti::groups::DeleteError> {
+    ///     tenant.delete().await
+    /// }
+    /// ```
+    pub async fn delete(&self) -> Result<(), DeleteError> {
+        self.membership.delete().await
     }
 
     /// Waits until the group has ended on this node, which may join it again then.

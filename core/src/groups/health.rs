@@ -8,7 +8,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 
 use super::view::GroupStatus;
-use super::waiting::Waiting;
+use smalti_consensus::creation::Waiting;
 
 /// The reason why a group cannot serve on a node.
 ///

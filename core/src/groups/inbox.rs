@@ -12,7 +12,7 @@ use smalti_consensus::{Commands, Generation, StorageError, WriteId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Outcomes;
-use super::creation::Decision;
+use smalti_consensus::creation::GroupOutput;
 use super::query::{Consistency, Query};
 use super::switchboard::Inbox;
 
@@ -25,15 +25,6 @@ const OF_READERS_MAX: usize = 8 << 20;
 
 /// What a message in the queue counts for beside its bytes.
 const MESSAGE_OVERHEAD: usize = 256;
-
-/// What the catalog says of a group's other members.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Surroundings {
-    /// All that name the group, with the generation of it that they belong to.
-    pub(super) members: BTreeMap<PeerId, Option<Generation>>,
-    /// A peer that the node was told to join through is not in the catalog yet.
-    pub(super) awaits_bootstrap: bool,
-}
 
 /// What can happen to a group on this node.
 pub(super) enum Event {
@@ -50,8 +41,7 @@ pub(super) enum Event {
         payload: Bytes,
     },
     Stored(Result<WriteId, StorageError>),
-    Surroundings(Surroundings),
-    Decided(Decision),
+    Creation(GroupOutput),
     Execute {
         commands: Commands,
         /// What they count for in the budget.

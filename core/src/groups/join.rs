@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 
 use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::time::Duration;
+use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, Generation, Identity, Recovered, RestoreError, StorageClass};
@@ -51,6 +52,7 @@ pub(super) struct Joining {
     pub(super) write_verifier: Option<WriteVerifier>,
     pub(super) config: Config,
     pub(super) storage: Storage,
+    pub(super) join_only: bool,
     pub(super) command_timeout: Duration,
     /// The tickets that members must have.
     pub(super) validators: Validators,
@@ -70,15 +72,14 @@ impl Joining {
         let group = self.key.group_id(access.verifier().as_ref());
         let (events, queue) = mpsc::unbounded_channel();
         let registration = self.register(group, &access, events)?;
-        let gate = self.join_creation(&registration);
+        let gate = self.join_creation(&registration, &access);
 
         let queued = Arc::new(MessageBytes::default());
         let mailbox = Arc::new(Mailbox::new(registration.events.clone(), queued.clone()));
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
         let machine = self.build_machine(group, &access, state, recovered).await?;
 
-        let generation = machine.status().generation.filter(|_| access.may_write());
-        let announced = self.announce(&registration, generation).await?;
+        let announced = self.announce(&registration).await?;
         let node = &self.groups.0;
         let (key, switchboard) = (self.key.clone(), node.switchboard.clone());
         switchboard.join(group, key, access.clone(), gate.clone(), mailbox);
@@ -92,21 +93,20 @@ impl Joining {
             queued,
             switchboard,
             gate,
-            deciders: node.deciders.clone(),
+            creation: node.creation.clone(),
             store,
             status: registration.status.clone(),
             meter: registration.meter.clone(),
             notices: broadcast::channel(BACKLOG).0,
             generation_changes: Arc::default(),
             budget: Arc::new(Semaphore::new(BUDGET)),
-            may_write: access.may_write(),
             announced,
             closing: self.groups.shutdown().child_token(),
             departure_window: node.departure_window,
             command_timeout: self.command_timeout,
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
         };
-        let membership = self.membership(&registration, &parts);
+        let membership = self.membership(&registration, &parts, &access);
         self.spawn_worker(parts, access, registration.entered);
         Ok(membership)
     }
@@ -141,7 +141,7 @@ impl Joining {
             is_open: access.verifier().is_none(),
             may_write: access.may_write(),
             events: events.clone(),
-            known: None,
+            is_advertised: None,
             status: status.clone(),
             meter: meter.clone(),
             ended: ended.clone(),
@@ -167,18 +167,20 @@ impl Joining {
         })
     }
 
-    /// Subscribes to the bootstrap coordinator's decisions. Returns the ticket gate if the group
-    /// requires tickets.
-    fn join_creation(&self, registration: &Registration) -> Option<Gate> {
+    /// Adds the group to the node's group creation. Returns the ticket gate if the group requires
+    /// tickets.
+    fn join_creation(&self, registration: &Registration, access: &WriteAccess) -> Option<Gate> {
         let (node, group) = (&self.groups.0, registration.group);
         let name = registration.name.clone();
         let gate = node.gates.open(name, self.validators.clone());
-        let events = registration.events.clone();
-        let on_decision = Box::new(move |decision| {
-            // Sending fails only if the worker has ended.
-            let _ = events.send(Event::Decided(decision));
-        });
-        node.deciders.join(group, on_decision, gate.is_some());
+        let settings = GroupSettings {
+            prover: Prover::new(&self.key, access),
+            storage: self.config.storage,
+            join_only: self.join_only,
+            has_readers: access.verifier().is_some(),
+            needs_ticket: gate.is_some(),
+        };
+        node.creation.join(group, settings, registration.events.clone());
         if let Some(gate) = &gate {
             self.await_own_ticket(group, gate);
         }
@@ -224,9 +226,8 @@ impl Joining {
     async fn announce(
         &self,
         registration: &Registration,
-        generation: Option<Generation>,
     ) -> Result<watch::Sender<Option<Generation>>, JoinError> {
-        let (announced, to_announce) = watch::channel(generation);
+        let (announced, to_announce) = watch::channel(None);
         let (first, was_announced) = oneshot::channel();
         let groups = self.groups.clone();
         let announcing = groups.announce(registration.group, to_announce, first);
@@ -242,7 +243,7 @@ impl Joining {
     }
 
     /// Returns the state that the group's handles share with the worker.
-    fn membership(&self, registration: &Registration, parts: &Parts) -> Membership {
+    fn membership(&self, registration: &Registration, parts: &Parts, access: &WriteAccess) -> Membership {
         Membership {
             group: registration.group,
             name: registration.name.clone(),
@@ -256,10 +257,11 @@ impl Joining {
             switchboard: parts.switchboard.clone(),
             closing: parts.closing.clone(),
             ended: registration.ended.clone(),
+            creation: access.may_write().then(|| parts.creation.clone()),
             tasks: parts.tasks.clone(),
             command_timeout: self.command_timeout,
             // The commands of a reader are rejected regardless of the voters' schemas.
-            knows_voters: AtomicBool::new(!parts.may_write),
+            knows_voters: AtomicBool::new(!access.may_write()),
         }
     }
 
@@ -288,7 +290,7 @@ impl Joining {
 
     /// Takes part in the group's creation once this node has a ticket that it would take itself: were it chosen to create the group, nobody would join it.
     fn await_own_ticket(&self, group: GroupId, gate: &Gate) {
-        let (local, deciders) = (self.groups.0.local, self.groups.0.deciders.clone());
+        let (local, creation) = (self.groups.0.local, self.groups.0.creation.clone());
         gate.want(&local);
         let mut decisions = gate.decisions();
         let tasks = &self.groups.0.tasks;
@@ -296,7 +298,7 @@ impl Joining {
             // Fails where the node has left the group before.
             let admitted = decisions.wait_for(|it| it.get(&local) == Some(&true));
             if admitted.await.is_ok() {
-                deciders.release(group);
+                creation.send(group, GroupInput::Admitted);
             }
         });
     }
@@ -343,6 +345,7 @@ struct Entered {
 
 impl Drop for Entered {
     fn drop(&mut self) {
+        self.groups.0.creation.leave(self.group);
         self.groups.exit(self.group);
         self.ended.send_replace(true);
     }

@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::calls::Outcomes;
 use super::commands::Writer;
-use super::error::Stopped;
+use super::creation::Creation;
+use super::error::{DeleteError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChanges;
 use super::inbox::Event;
@@ -40,6 +41,8 @@ pub(super) struct Membership {
     pub(super) switchboard: Switchboard,
     pub(super) closing: CancellationToken,
     pub(super) ended: watch::Receiver<bool>,
+    /// `None` if this node may only read.
+    pub(super) creation: Option<Creation>,
     pub(super) tasks: Tasks,
     pub(super) command_timeout: Duration,
     /// Whether commands can be written as the voters read them: not before the node has been online, since it does not know them.
@@ -104,6 +107,30 @@ impl Membership {
         let mut ended = self.ended.clone();
         // An error means that the worker is gone.
         let _ = ended.wait_for(|ended| *ended).await;
+    }
+
+    /// See [`Group::delete`](super::Group::delete).
+    pub(super) async fn delete(&self) -> Result<(), DeleteError> {
+        let creation = self.creation.as_ref().ok_or(DeleteError::ReadOnly)?;
+        // The node may have joined the group again, and this handle must not delete that group.
+        if self.status.get().stopped.is_none() {
+            let stored = creation.delete(self.group);
+            match self.tasks.timeout(self.command_timeout, "delete group", stored).await {
+                None => return Err(DeleteError::TimedOut),
+                Some(Ok(())) => {
+                    self.ended().await;
+                    return Ok(());
+                }
+                Some(Err(_)) => {}
+            }
+        }
+        match self.why_stopped() {
+            Stopped::Deleted => {
+                self.ended().await;
+                Ok(())
+            }
+            other => Err(DeleteError::Stopped(other)),
+        }
     }
 
     pub(super) fn why_stopped(&self) -> Stopped {

@@ -59,8 +59,8 @@ mod worker;
 pub use backup::{Backup, BackupError, NotABackup};
 pub(crate) use builder::COMMAND_TIMEOUT;
 pub use builder::GroupBuilder;
-pub(crate) use creation::Creations;
-pub use error::{CommandError, JoinError, QueryError, Stopped};
+pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
+pub use error::{CommandError, DeleteError, JoinError, QueryError, Stopped};
 pub use event::{Discarded, GroupEvent, Recovery};
 pub use generation_changes::GenerationChange;
 pub use handle::Group;
@@ -77,12 +77,12 @@ pub(crate) use skipped::SkippedEntries;
 pub use smalti_consensus::bonds::{BondState, Config as BondsConfig, Refusal};
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
 pub use smalti_consensus::{
-    ApplyContext, Config as ConsensusConfig, ConfigError, CreationRule, Difference, Generation,
+    ApplyContext, Config as ConsensusConfig, ConfigError, Difference, Generation,
     Index, LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, Term,
     Version,
 };
 pub use view::{Bond, Bonds, Committed, Condition, GroupStatus, IndexRange, When};
-pub use waiting::Waiting;
+pub use smalti_consensus::creation::Waiting;
 
 pub use crate::admin::inspection::GroupReport;
 pub use crate::admin::operations::OperationError;

@@ -19,6 +19,11 @@ pub enum Operation {
     /// the entry is refused; none of it was acknowledged. **Every member must do it.** See
     /// [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
     Skip(Position),
+    /// Creates an empty group without a bootstrap quorum. See [`Groups::create`](super::Groups::create).
+    Create,
+    /// Deletes the group on all nodes. Requires a named operator. See
+    /// [`Group::delete`](super::Group::delete).
+    Delete,
 }
 
 /// Why a node does not do what an operator wants.
@@ -48,9 +53,9 @@ pub enum OperationRefused {
     /// The group goes on by itself.
     #[error("the group has its quorum and goes on by itself")]
     HasQuorum,
-    /// It gives away, or replaces, all that the group holds, which not every peer may read or write.
+    /// The command reads, replaces or deletes all data, which requires a named operator.
     #[error(
-        "the node takes and puts back backups only for operators that it names by with_operators: give the secret key of one (--operator-secret)"
+        "backup, restore and delete require an operator that the node names with with_operators; pass its key with --operator-secret"
     )]
     Unnamed,
     /// The entry is none that has stopped the group there, or will.
@@ -61,4 +66,12 @@ pub enum OperationRefused {
         "the node cannot write it down: it keeps the group in memory, which is gone once all nodes have stopped, or the disk has failed, as its log says"
     )]
     NotStored,
+    /// The group cannot be created, because it exists.
+    #[error("the group exists, or one of its members was alive in the last 60 s")]
+    Exists,
+    /// The node has not finished looking for the group, or is not able to create it.
+    #[error(
+        "the node is not waiting to create the group; retry, or use a node that may vote and has a valid ticket"
+    )]
+    NotWaiting,
 }

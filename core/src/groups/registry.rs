@@ -1,6 +1,6 @@
 //! The groups of a node: who is in which, what the catalog says of them, and how they end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -9,14 +9,15 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
+use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::{Generation, Position, bonds};
-use smalti_discovery::{BootstrapPeer, Catalog, GroupInfo, LocalChange, Selection};
+use smalti_discovery::{Catalog, GroupInfo, LocalChange, Selection};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::creation::{self, Creations, Deciders};
+use super::creation::{self, Creation};
 use super::health::Unavailable;
-use super::inbox::{Event, Surroundings};
+use super::inbox::Event;
 use super::skipped::SkippedEntries;
 use super::switchboard::Switchboard;
 use super::view::GroupStatus;
@@ -26,15 +27,14 @@ use crate::discovery::Discovery;
 use crate::groups::metrics::GroupMetrics;
 use crate::groups::{Operation, OperationRefused};
 use crate::meters::GroupMeter;
-use crate::runtime::Nearby;
 use crate::store::Store;
 use crate::task::Tasks;
 use crate::task::watched::Watched;
 use crate::tickets::Gates;
 use crate::{discovery, watch};
 
-/// How long the node waits for its decider to hear that it is gone.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node that shuts down waits until its bootstrap peers have its leave messages.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The groups of a node. A clone is the same node's.
 #[derive(Clone)]
@@ -48,12 +48,10 @@ pub(super) struct Shared {
     pub(super) discovery: Discovery,
     pub(super) switchboard: Switchboard,
     pub(super) gates: Gates,
-    pub(super) deciders: Deciders,
+    pub(super) creation: Creation,
     pub(super) store: Option<Store>,
     pub(super) skipped: SkippedEntries,
     pub(super) departure_window: Duration,
-    /// Without an id: whoever answers.
-    bootstrap: Vec<Option<PeerId>>,
     members: Mutex<BTreeMap<GroupId, Joined>>,
     /// Told when a group was added.
     added: Notify,
@@ -70,8 +68,8 @@ pub(super) struct Joined {
     pub(super) may_write: bool,
     /// The worker's queue. Sending fails only where the worker has ended, which nothing concerns any more.
     pub(super) events: mpsc::UnboundedSender<Event>,
-    /// The surroundings that the worker was told last.
-    pub(super) known: Option<Surroundings>,
+    /// Whether the catalog lists another node that holds the log, as last reported.
+    pub(super) is_advertised: Option<bool>,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) meter: Arc<GroupMeter>,
     pub(super) ended: watch::Receiver<bool>,
@@ -90,14 +88,9 @@ pub(crate) struct Foundation<'a> {
     pub(crate) discovery: &'a Discovery,
     pub(crate) gates: &'a Gates,
     pub(crate) listener: Listener<links::Groups>,
-    pub(crate) creations: Listener<Creations>,
-    /// The node may have had its key before this start.
-    pub(crate) is_known: bool,
+    pub(crate) creation: creation::Setup,
     pub(crate) store: Option<Store>,
     pub(crate) skipped: SkippedEntries,
-    pub(crate) bootstrap: Vec<BootstrapPeer>,
-    /// Finds others without an address.
-    pub(crate) nearby: Option<Box<dyn Nearby>>,
     pub(crate) departure_window: Duration,
     pub(crate) bonds: bonds::Config,
 }
@@ -112,17 +105,9 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
         foundation.listener,
         foundation.bonds,
     );
-    let deciders = Deciders::start(creation::Parts {
-        tasks: &tasks,
-        local: foundation.local,
-        is_known: foundation.is_known,
-        connections: foundation.connections,
-        listener: foundation.creations,
-        discovery: foundation.discovery,
-        first_bootstrap: foundation.bootstrap.first().cloned(),
-        nearby: foundation.nearby,
-        store: foundation.store.clone(),
-    });
+    let (connections, discovery) = (foundation.connections, foundation.discovery);
+    let name = foundation.name.clone();
+    let creation = Creation::start(&tasks, connections, discovery, name, foundation.creation);
     let groups = Groups(Arc::new(Shared {
         tasks: tasks.clone(),
         local: foundation.local,
@@ -130,11 +115,10 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
         discovery: foundation.discovery.clone(),
         switchboard,
         gates: foundation.gates.clone(),
-        deciders,
+        creation,
         store: foundation.store,
         skipped: foundation.skipped,
         departure_window: foundation.departure_window,
-        bootstrap: foundation.bootstrap.iter().map(|peer| peer.id).collect(),
         members: Mutex::default(),
         added: Notify::new(),
         shutdown: CancellationToken::new(),
@@ -150,6 +134,46 @@ impl Groups {
         let members = self.members();
         let joined = members.iter().filter(|(_, joined)| !joined.is_over);
         joined.map(|(group, _)| *group).collect()
+    }
+
+    /// Returns the bootstrap peers that this node cannot reach, each with its name, address or id
+    /// and the duration of the outage. A node that uses no group may not monitor its list.
+    #[must_use]
+    pub fn unreachable_bootstrap_peers(&self) -> Vec<(String, Duration)> {
+        let now = self.0.tasks.runtime().now();
+        let peers = self.0.creation.unreachable().into_iter();
+        peers.map(|(peer, since)| (peer, now.since(since))).collect()
+    }
+
+    /// Creates an empty group that this node has joined, without a quorum of the bootstrap peers.
+    ///
+    /// Use this method if all disks of a durable group are lost, if a bootstrap peer is missing at
+    /// the first start, or with [`join_only`](super::GroupBuilder::join_only). Call it on one node
+    /// only. If the group still exists elsewhere, the two generations conflict when they meet. The
+    /// method returns once the creation has begun; wait for [`online`](super::When::online).
+    ///
+    /// # Errors
+    /// [`OperationRefused::Exists`] if the node belongs to a generation or a member was alive in the
+    /// last 60 s, and [`OperationRefused::NotAMember`] if the node has not joined the group.
+    pub fn create(&self, group: GroupId) -> Result<(), OperationRefused> {
+        self.force_creation(group, false)
+    }
+
+    pub(super) fn force_creation(&self, group: GroupId, is_restore: bool) -> Result<(), OperationRefused> {
+        let (status, may_write) = self.standing(group).ok_or(OperationRefused::NotAMember)?;
+        if !may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        match status.waiting {
+            _ if status.generation.is_some() => Err(OperationRefused::Exists),
+            Some(Waiting::Members { members, .. }) if !members.is_empty() => Err(OperationRefused::Exists),
+            Some(Waiting::Differs(..) | Waiting::Attempt(_)) => Err(OperationRefused::Exists),
+            None | Some(Waiting::Searching | Waiting::Ticket) => Err(OperationRefused::NotWaiting),
+            Some(_) => {
+                self.0.creation.send(group, GroupInput::Force { is_restore });
+                Ok(())
+            }
+        }
     }
 
     /// Where the node stands in its groups, and what it has measured there.
@@ -203,6 +227,17 @@ impl Groups {
         }
         let status = joined.status.get();
         let event = match operation {
+            Operation::Create => {
+                drop(members);
+                return self.create(group).map(|()| None);
+            }
+            Operation::Delete if !is_named => return Err(OperationRefused::Unnamed),
+            Operation::Delete if !joined.may_write => return Err(OperationRefused::ReadOnly),
+            Operation::Delete if joined.is_over => return Err(OperationRefused::NotAMember),
+            Operation::Delete => {
+                self.0.creation.send(group, GroupInput::Delete);
+                return Ok(None);
+            }
             Operation::TransferLeadership if status.is_leader() => Event::TransferLeadership,
             Operation::Remove(peer) if status.is_leader() => Event::Remove(peer),
             Operation::TransferLeadership | Operation::Remove(_) => {
@@ -279,7 +314,9 @@ impl Groups {
             return;
         };
         match joined.status.get().stopped {
-            None | Some(Stopped::Left | Stopped::ShutDown) => drop(members.remove(&group)),
+            None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted) => {
+ members.remove(&group);
+}
             Some(_) => joined.is_over = true,
         }
     }
@@ -335,14 +372,9 @@ impl Groups {
             // An error means that the worker is gone.
             let _ = ended.wait_for(|ended| *ended).await;
         }
-        let heard = self.0.deciders.heard();
-        // Where it cannot be told, it finds out later that this node is gone.
-        let _ = self
-            .0
-            .tasks
-            .timeout(FAREWELL_TIMEOUT, "farewell to decider", heard)
-            .await;
-        self.0.switchboard.close().await;
+        // A registration that is not withdrawn in time expires later.
+        let left = self.0.tasks.timeout(LEAVE_TIMEOUT, "leave messages", self.0.creation.shut_down());
+        futures_util::future::join(left, self.0.switchboard.close()).await;
     }
 
     /// Lets go of the data directory, once no task of the node runs any more.
@@ -350,15 +382,13 @@ impl Groups {
         self.0.skipped.close().await;
     }
 
-    /// Tells groups what the catalog says of them, whenever that changes.
+    /// Reports for each group whether the catalog lists a member, whenever that changes.
     async fn look_around(self) {
         let mut watch = self.0.discovery.catalog_watch();
-        let mut first = self.0.deciders.first();
         let mut fellows = Selection::default();
         loop {
             self.tell(&watch.current(), &mut fellows);
             crate::select! {
-                () = first.turned() => {},
                 // Fails only where the node shuts down.
                 changed = watch.changed() => if changed.is_err() { return },
                 () = self.0.added.notified() => {},
@@ -368,19 +398,11 @@ impl Groups {
 
     /// `fellows` are the peers that share a group with this node.
     fn tell(&self, catalog: &Catalog, fellows: &mut Selection) {
-        let bootstrap = self.0.bootstrap.iter();
-        let awaits_bootstrap = bootstrap
-            .filter(|peer| **peer != Some(self.0.local))
-            .any(|peer| match peer {
-                Some(peer) => catalog.get(peer).is_none(),
-                None => catalog.peers_count() == 0,
-            })
-            || self.0.deciders.is_searching();
         let mut members = self.members();
         // A group that was just joined must hear of all its members at once, or it may be created a second time.
         if members
             .values()
-            .any(|membership| membership.known.is_none())
+            .any(|membership| membership.is_advertised.is_none())
         {
             *fellows = Selection::default();
         }
@@ -390,25 +412,14 @@ impl Groups {
                 .keys()
                 .any(|group| members.contains_key(group))
         });
-        let mut found: BTreeMap<GroupId, Surroundings> = BTreeMap::new();
-        // A peer in the catalog is in few groups; this node may be in many.
-        for entry in fellows.peers() {
-            for (group, info) in entry.groups() {
-                if members.contains_key(group) {
-                    let surroundings = found.entry(*group).or_default();
-                    let generation = info.generation.map(Generation);
-                    surroundings.members.insert(*entry.id(), generation);
-                }
-            }
-        }
+        // A peer in the catalog is in few groups, but this node may be in many.
+        let groups = fellows.peers().flat_map(|entry| entry.groups());
+        let advertised = groups.filter_map(|(group, info)| info.generation.map(|_| *group));
+        let advertised: BTreeSet<GroupId> = advertised.collect();
         for (group, membership) in &mut *members {
-            let mut surroundings = found.remove(group).unwrap_or_default();
-            surroundings.awaits_bootstrap = awaits_bootstrap;
-            if membership.known.as_ref() != Some(&surroundings) {
-                let _ = membership
-                    .events
-                    .send(Event::Surroundings(surroundings.clone()));
-                membership.known = Some(surroundings);
+            let is_advertised = advertised.contains(group);
+            if membership.is_advertised.replace(is_advertised) != Some(is_advertised) {
+                self.0.creation.send(*group, GroupInput::Advertised(is_advertised));
             }
         }
     }

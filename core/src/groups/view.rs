@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use super::error::Stopped;
 use super::inbox::Event;
-use super::waiting::Waiting;
+use smalti_consensus::creation::Waiting;
 use crate::task::watched::{Edge, Watched};
 
 /// Entries of a log that follow each other.
@@ -57,7 +57,7 @@ pub struct GroupStatus {
     pub stalled: Option<Arc<[PeerId]>>,
     /// The leader has said that this node may be stopped now. See [`When::safe_to_stop`].
     pub may_stop: bool,
-    /// Why the node belongs to no generation of the group yet.
+    /// Why the node can neither join nor create the group, or why its generation is not confirmed.
     pub waiting: Option<Waiting>,
     /// Why the group does nothing any more on this node.
     pub stopped: Option<Stopped>,

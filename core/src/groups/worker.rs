@@ -11,21 +11,22 @@ use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
+use smalti_consensus::creation::{GroupInput, GroupOutput};
 use smalti_consensus::group::{Former, GroupMachine};
 use smalti_consensus::{
-    self, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Version, WriteId,
+    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Version, WriteId,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::calls::{Calls, Outcomes};
 use super::commands::Writer;
-use super::creation::Deciders;
+use super::creation::Creation;
 use super::erased::Erased;
 use super::error::{QueryError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::{GenerationChange, GenerationChanges};
-use super::inbox::{Event, MessageBytes, Surroundings};
+use super::inbox::{Event, MessageBytes};
 use super::query::{Consistency, Query};
 use super::switchboard::{Outgoing, Switchboard};
 use super::view::GroupStatus;
@@ -57,15 +58,13 @@ pub(super) struct Parts {
     pub(super) switchboard: Switchboard,
     /// Says whose messages count, where the group asks for tickets.
     pub(super) gate: Option<Gate>,
-    pub(super) deciders: Deciders,
+    pub(super) creation: Creation,
     pub(super) store: Option<GroupStore>,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) meter: Arc<GroupMeter>,
     pub(super) notices: broadcast::Sender<GroupEvent>,
     pub(super) generation_changes: Arc<GenerationChanges>,
     pub(super) budget: Arc<Semaphore>,
-    /// Whether this node may write.
-    pub(super) may_write: bool,
     /// The generation of the group that is announced.
     pub(super) announced: watch::Sender<Option<consensus::Generation>>,
     pub(super) closing: CancellationToken,
@@ -98,10 +97,6 @@ pub(super) struct Worker {
     outgoing: Vec<Outgoing>,
     buffer: BytesMut,
     bonded: BTreeSet<PeerId>,
-    /// Those of them that may only read.
-    readers: BTreeSet<PeerId>,
-    surroundings: Surroundings,
-    known: consensus::Surroundings,
     wait: Wait,
     shown: GroupStatus,
     leader: Leader,
@@ -126,9 +121,6 @@ impl Worker {
             outgoing: Vec::new(),
             buffer: BytesMut::new(),
             bonded: BTreeSet::new(),
-            readers: BTreeSet::new(),
-            surroundings: Surroundings::default(),
-            known: consensus::Surroundings::default(),
             wait: Wait::default(),
             shown: GroupStatus::new(),
             leader: Leader::default(),
@@ -186,13 +178,12 @@ impl Worker {
     fn deadline(&self) -> Option<(Instant, &'static str)> {
         let calls = self.calls.poll_timeout().map(|at| (at, "command timeout"));
         let machine = self.parts.machine.poll_timeout();
-        let waiting = self.wait.warns_at().map(|at| (at, "long wait for a group"));
+        let waiting = self.wait.poll_timeout().map(|at| (at, "long wait for a group"));
         [machine, calls, waiting].into_iter().flatten().min()
     }
 
     fn due(&mut self) {
         let now = self.now();
-        self.wait.warn_if_due(now, self.parts.group);
         self.parts.machine.handle_timeout(now);
         for call in self.calls.due(now) {
             self.parts.machine.handle(now, Input::GiveUp(call));
@@ -247,11 +238,7 @@ impl Worker {
             }
             Event::Bonded { peer, may_write } => {
                 self.bonded.insert(peer);
-                if !may_write {
-                    self.readers.insert(peer);
-                }
                 self.notice(GroupEvent::Bonded(peer));
-                self.look_around(now);
                 if may_write {
                     Input::Bonded(peer)
                 } else {
@@ -260,10 +247,8 @@ impl Worker {
             }
             Event::Unbonded(peer) => {
                 self.bonded.remove(&peer);
-                self.readers.remove(&peer);
                 self.wait.disconnected(peer);
                 self.notice(GroupEvent::Unbonded(peer));
-                self.look_around(now);
                 Input::Unbonded(peer)
             }
             Event::Heard(peer, true) => Input::Heard(peer),
@@ -274,16 +259,17 @@ impl Worker {
             }
             Event::Stored(Ok(write)) => Input::Persisted(write),
             Event::Stored(Err(error)) => Input::PersistFailed(error),
-            Event::Surroundings(surroundings) => {
-                self.surroundings = surroundings;
-                self.look_around(now);
-                return;
+            Event::Creation(GroupOutput::Create { epoch, is_restore }) => {
+                Input::Create(consensus::Creation {
+                    epoch,
+                    time: self.parts.tasks.runtime().wall(),
+                    is_restore,
+                })
             }
-            Event::Decided(decision) => {
-                let verdict = decision.verdict.clone();
-                self.wait.decided(decision);
-                Input::Decided(verdict)
-            }
+            Event::Creation(GroupOutput::Confirm(generation)) => Input::Confirm(generation),
+            Event::Creation(GroupOutput::Deleted(generations)) => Input::Deleted(generations),
+            Event::Creation(GroupOutput::Waiting(reason)) => return self.wait.reported = reason,
+            Event::Creation(GroupOutput::DeleteCommitted) => Input::Delete,
             Event::TransferLeadership => Input::TransferLeadership,
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
@@ -334,31 +320,16 @@ impl Worker {
         query(Ok((self.parts.machine.state(), version)));
     }
 
-    /// Tells the machine what is known of members beyond the bonds, where that has changed.
-    fn look_around(&mut self, now: Instant) {
-        let members = &self.surroundings.members;
-        let mut unbonded = members
-            .iter()
-            .filter(|(peer, generation)| generation.is_none() && !self.bonded.contains(peer));
-        // What a member that may only read belongs to may never have been, or have lost all its
-        // writers: a writer that comes waits a while for another that knows of it, and not for
-        // ever.
-        let created = || {
-            members
-                .iter()
-                .filter(|(_, generation)| generation.is_some())
+    /// Reports a new claim to the bootstrap peers, and advertises the generation in the catalog if
+    /// this node holds its log.
+    fn claim(&self, claim: Claim) {
+        let generation = match &claim {
+            Claim::Member(registration) => Some(registration.generation),
+            _ => None,
         };
-        let is_reader = |(peer, _): (&PeerId, _)| self.readers.contains(peer);
-        let known = consensus::Surroundings {
-            is_created: created().any(|member| !is_reader(member)),
-            incomplete: self.surroundings.awaits_bootstrap
-                || unbonded.next().is_some()
-                || created().any(is_reader),
-        };
-        if known != self.known {
-            self.known = known;
-            self.parts.machine.handle(now, Input::Surroundings(known));
-        }
+        let announced = &self.parts.announced;
+        announced.send_if_modified(|it| std::mem::replace(it, generation) != generation);
+        self.parts.creation.send(self.parts.group, GroupInput::Claim(claim));
     }
 
     fn shut_down(&mut self) {
@@ -399,20 +370,10 @@ impl Worker {
         }
         let now = self.now();
         let status = self.parts.machine.status();
-        let creation = self.config().creation;
-        let waiting = self
-            .wait
-            .update(now, self.parts.group, status.role, creation);
+        let is_forming = status.generation.is_none();
+        let waiting = self.wait.update(now, self.parts.group, is_forming);
         let status = self.shown.updated(&status, waiting);
         if status != self.shown {
-            // What a reader belongs to counts for nobody, so it does not say so: a writer that is
-            // alone would create the group only once the entries of all readers are forgotten that
-            // are gone as well.
-            if self.parts.may_write {
-                self.parts.announced.send_if_modified(|announced| {
-                    std::mem::replace(announced, status.generation) != status.generation
-                });
-            }
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
             if status.is_leader() && !self.shown.is_leader() {
@@ -483,7 +444,7 @@ impl Worker {
                     query(Err(QueryError::of(error, why)));
                 }
             }
-            Output::State(statement) => self.parts.deciders.state(self.parts.group, statement),
+            Output::Claim(claim) => self.claim(claim),
             Output::Event(event) => self.event(event),
             // What else it has said already is not looked at.
             Output::Overstepped(peer) => {
@@ -574,6 +535,7 @@ impl Worker {
             Stopped::Left | Stopped::ShutDown => {
                 tracing::debug!(group = %self.parts.group.short(), %why, "a group has ended here");
             }
+            Stopped::Deleted => tracing::info!(group = %self.parts.group.short(), "group deleted"),
             _ => {
                 tracing::error!(group = %self.parts.group.short(), %why, "a group has stopped on this node");
             }
@@ -612,9 +574,6 @@ impl Worker {
         self.notice(GroupEvent::Stopped(why));
         let is_gone = self.parts.machine.ends_permanently();
         let must_delete = self.parts.machine.must_delete_store();
-        let farewell = is_gone.then(|| self.parts.machine.farewell()).flatten();
-        self.parts.deciders.state(self.parts.group, farewell);
-        self.parts.deciders.leave(self.parts.group);
         let former = || self.parts.machine.former(self.parts.after_leaving);
         Ended {
             former: is_gone.then(former).flatten(),

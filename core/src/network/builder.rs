@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
+use smalti_base::time::Duration;
 use smalti_consensus::bonds;
 use smalti_discovery::{BootstrapPeer, ConfigBuilder, OneOrMany};
 
@@ -28,6 +29,8 @@ pub struct NetworkBuilder {
     accepted_secrets: Vec<String>,
     addresses: Vec<SocketAddr>,
     bootstrap: Vec<BootstrapPeer>,
+    bootstrap_wait: Option<Duration>,
+    bootstrap_expect: Option<u32>,
     discovery: ConfigBuilder,
     data_dir: Option<PathBuf>,
     bonds: bonds::Config,
@@ -51,6 +54,8 @@ impl NetworkBuilder {
             accepted_secrets: Vec::new(),
             addresses: Vec::new(),
             bootstrap: Vec::new(),
+            bootstrap_wait: None,
+            bootstrap_expect: None,
             discovery: ConfigBuilder::default(),
             data_dir: None,
             bonds: bonds::Config::default(),
@@ -97,9 +102,8 @@ impl NetworkBuilder {
 
     /// [`with_secret_key`](Self::with_secret_key) for the first start of a node with this key.
     ///
-    /// The first bootstrap peer of other nodes decides who [creates a group](crate::groups::CreationRule::Decider). After
-    /// a restart it first listens for 15 s for living members. A node that is known to start for the first time does not,
-    /// except for nodes that know it by its address alone, and for itself where the network has a secret.
+    /// No other node can have listed a new key before, so the node may skip the
+    /// [bootstrap wait](Self::with_bootstrap_wait).
     pub fn with_new_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self = self.with_secret_key(key);
         self.is_key_new = true;
@@ -131,18 +135,58 @@ impl NetworkBuilder {
         self
     }
 
-    /// Adds peers to join through, besides those that the configuration of discovery names. Default: none.
+    /// Adds entries to the bootstrap list. The default list is empty.
     ///
-    /// One may be given without its id where the network has a [secret](Self::with_network_secret): see [`BootstrapPeer`].
+    /// The node joins the network through these peers, and creates a group only after a majority of
+    /// the entries has confirmed that the group does not exist. Set the same list on every node:
+    /// three nodes, or one DNS name that resolves to all nodes. An entry may name this node itself,
+    /// and may omit the id if the network has a [secret](Self::with_network_secret). See
+    /// [`BootstrapPeer`] for the format.
     pub fn with_bootstrap<M>(mut self, peers: impl OneOrMany<BootstrapPeer, M>) -> Self {
         peers.append_to(&mut self.bootstrap);
+        self
+    }
+
+    /// Sets how long bootstrap peers that all start without stored state wait for the members of
+    /// existing groups to reconnect, before they allow a group to be created.
+    ///
+    /// The default is 15 s, or 45 s if the node is listed by a DNS name, or 2 s if the node listens
+    /// only on loopback. A node does not wait by default if no member can have listed it before,
+    /// which requires a generated key and either an ephemeral port or a network without a secret.
+    ///
+    /// Set the wait to zero if the bootstrap list covers every member. Otherwise, a wait that is too
+    /// short can create a second generation of a group after all bootstrap peers have restarted.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// use std::time::Duration;
+    ///
+    /// let all_nodes: smalti::discovery::BootstrapPeer = "shop:4433".parse()?;
+    /// let builder = smalti::Network::builder("shop")
+    ///     .with_bootstrap(all_nodes)
+    ///     .with_bootstrap_wait(Duration::ZERO);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub const fn with_bootstrap_wait(mut self, wait: Duration) -> Self {
+        self.bootstrap_wait = Some(wait);
+        self
+    }
+
+    /// Sets the minimum number of bootstrap peers that must agree before this node creates a group.
+    ///
+    /// Use this option if a DNS name may resolve to only some of the nodes during the first start.
+    /// The option also prevents the node from creating in-memory groups after it has lost its only
+    /// bootstrap peer. By default there is no minimum.
+    pub const fn with_bootstrap_expect(mut self, nodes: u32) -> Self {
+        self.bootstrap_expect = Some(nodes);
         self
     }
 
     /// Does not look for other nodes where there is no bootstrap peer. Default: it looks for those in its local network, by multicast DNS, and is found by them. It sends
     /// to the networks of its [addresses](Self::with_addresses) alone, shows the node's id and addresses there, and takes what it finds for a hint of whom to dial.
     ///
-    /// A node without a data directory that looks for others creates no group before it has looked for 2 s, so that nodes that start together create it together. Tests whose nodes are not to
+    /// A node that looks for others creates no group before it has looked for 2 s, so that nodes that start together create it together. Tests whose nodes are not to
     /// meet those of others say this.
     pub const fn no_auto_bootstrap(mut self) -> Self {
         self.searches_nearby = false;
@@ -153,7 +197,7 @@ impl NetworkBuilder {
     /// other anywhere. The entry lies under a key that follows from both, and is encrypted; without a [secret](Self::with_network_secret) whoever knows the name can read and
     /// write it. It has the node's addresses, and the one that the directory's nodes see, with the port that this node listens on. Default: it does not.
     ///
-    /// Nodes see each other there after some seconds, so one without bootstrap peers and data directory looks for 16 s before it creates a group. The search has a UDP socket of its own, port 6881
+    /// Nodes see each other there after some seconds, so one without bootstrap peers looks for 16 s before it creates a group. The search has a UDP socket of its own, port 6881
     /// where that is free, and takes part in the directory. An entry stays there for up to two hours after its node has gone.
     pub const fn with_dht(mut self) -> Self {
         self.uses_dht = true;

@@ -31,7 +31,7 @@ pub(crate) async fn write(
     text: String,
 ) -> bool {
     let writing = run_blocking(runtime, "write file", move || {
-        write_text(&*disk, name, &text)
+        replace(&*disk, name, text.as_bytes())
     });
     match writing.await {
         Some(Ok(())) => true,
@@ -44,17 +44,24 @@ pub(crate) async fn write(
 }
 
 fn read_text(disk: &dyn Disk, name: &str) -> io::Result<String> {
-    let file = disk.open(name)?;
-    let len = file.len()?;
-    if len > LEN_MAX {
-        return Err(io::ErrorKind::FileTooLarge.into());
-    }
-    let mut text = vec![0; len as usize];
-    file.read_at(0, &mut text)?;
+    let text = read_bytes(disk, name, LEN_MAX)?;
     String::from_utf8(text).map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
-fn write_text(disk: &dyn Disk, name: &str, text: &str) -> io::Result<()> {
+/// Reads a whole file of at most `len_max` bytes. Blocks.
+pub(crate) fn read_bytes(disk: &dyn Disk, name: &str, len_max: u64) -> io::Result<Vec<u8>> {
+    let file = disk.open(name)?;
+    let len = file.len()?;
+    if len > len_max {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    let mut bytes = vec![0; len as usize];
+    file.read_at(0, &mut bytes)?;
+    Ok(bytes)
+}
+
+/// Replaces the contents of a file atomically and durably. Blocks.
+pub(crate) fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unfinished = format!("{name}.new");
     match disk.remove(&unfinished) {
         // An earlier attempt may have left it.
@@ -62,7 +69,7 @@ fn write_text(disk: &dyn Disk, name: &str, text: &str) -> io::Result<()> {
         _ => {}
     }
     let file = disk.create(&unfinished)?;
-    file.write_at(0, text.as_bytes())?;
+    file.write_at(0, bytes)?;
     file.sync()?;
     disk.rename(&unfinished, name)
 }

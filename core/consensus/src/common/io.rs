@@ -40,6 +40,8 @@ pub enum Input {
     Confirm(Generation),
     /// These generations were deleted. A member of one of them deletes its state.
     Deleted(Vec<Generation>),
+    /// This node has deleted the group. The member stops and deletes its state.
+    Delete,
     /// A command of this node's, to be applied exactly once.
     Execute(CallId, Bytes),
     /// Commands of this node's, each to be applied exactly once. The calls are numbered from this one on; no command

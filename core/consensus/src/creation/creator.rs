@@ -314,7 +314,8 @@ impl Creator {
         let rival = self.obstacle(peers);
         let has_quorum = self.has_quorum(now, peers, self.agreeing(|view| view.is_accepted));
         self.is_confirmed = match (self.forced, own.unconfirmed) {
-            (Some(forced), _) => forced == Forced::Complete,
+            (Some(Forced::Restoring), _) => return Some(Waiting::Restore),
+            (Some(Forced::Complete), _) => true,
             // An existing group must stay available without its bootstrap peers.
             (None, Some(Unconfirmed::Recovered)) => {
                 rival.is_none() && (has_quorum || now.since(self.since) >= RECOVERY_TIMEOUT)

@@ -36,6 +36,25 @@ pub struct Config {
     pub mutant: Option<smalti_base::Mutant>,
 }
 
+impl Config {
+    /// Returns the configuration of a node that has no list, name or disk, and does not wait.
+    #[must_use]
+    pub const fn new(local: PeerId, incarnation: Incarnation) -> Self {
+        Self {
+            local,
+            incarnation,
+            name: None,
+            list: Vec::new(),
+            expect: None,
+            cold_wait: Duration::ZERO,
+            cold_wait_by_name: Duration::ZERO,
+            has_disk: false,
+            #[cfg(feature = "testing")]
+            mutant: None,
+        }
+    }
+}
+
 /// An entry of the bootstrap list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListEntry {
@@ -108,7 +127,7 @@ pub enum GroupInput {
         /// Whether the confirmation waits for [`Restored`](Self::Restored).
         is_restore: bool,
     },
-    /// The restore of a forced creation has ended.
+    /// The restore of a forced creation has succeeded.
     Restored,
     /// Deletes the group.
     Delete,

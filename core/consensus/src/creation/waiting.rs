@@ -46,6 +46,8 @@ pub enum Waiting {
     Readers,
     /// The group does not exist, and the node is configured with `join_only`.
     JoinOnly,
+    /// The group was created by a restore that has not completed.
+    Restore,
     /// The node has no valid ticket for the group.
     Ticket,
     /// The registration table of this bootstrap peer is full.
@@ -111,6 +113,9 @@ impl fmt::Display for Waiting {
             Self::JoinOnly => f.write_str(
                 "the group does not exist and join_only is set; run `smalti group create` or \
                  `smalti group restore`",
+            ),
+            Self::Restore => f.write_str(
+                "a restore has not completed; if it has failed, run `smalti group restore` again",
             ),
             Self::Ticket => f.write_str("this node has no valid ticket for the group; add one"),
             Self::TableFull(peer) => write!(

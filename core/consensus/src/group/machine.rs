@@ -677,6 +677,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::PersistFailed(error) => self.persist_failed(error),
             Input::Create(creation) => self.group.create(now, creation),
             Input::Confirm(generation) => self.group.confirm(generation),
+            Input::Delete => self.delete(),
             Input::Deleted(generations) => self.deleted(now, generations),
             Input::Execute(call, command) => self.execute(call, &command),
             Input::ExecuteMany(first, commands) => self.execute_many(first, commands),

@@ -13,7 +13,7 @@ use crate::admin::inspection::Inspected;
 use crate::connections::{Connections, Listener, LocalIdentity, Protocols};
 use crate::discovery::known_peers::{self, KnownPeers};
 use crate::discovery::wallet::Showing;
-use crate::groups::{BondLinks, Creations, SkippedEntries};
+use crate::groups::{BondLinks, Registrations, SkippedEntries};
 use crate::network::handle::{Error, Parts};
 use crate::relays::Relaying;
 use crate::runtime::{
@@ -37,7 +37,7 @@ struct Listeners {
     discovery: discovery::Listeners,
     streams: Listener<streams::Subscriptions>,
     bonds: Listener<BondLinks>,
-    creations: Listener<Creations>,
+    registrations: Listener<Registrations>,
     admin: admin::Listeners,
     tickets: Listener<Showing>,
     calls: Listener<functions::Calls>,
@@ -53,7 +53,7 @@ impl Listeners {
             },
             streams: protocols.listen(),
             bonds: protocols.listen(),
-            creations: protocols.listen(),
+            registrations: protocols.listen(),
             admin: admin::Listeners {
                 inspections: protocols.listen(),
                 operations: protocols.listen(),
@@ -126,6 +126,20 @@ impl NetworkBuilder {
             .disk
             .clone()
             .map(|disk| KnownPeers::start(&tasks, disk, remembered, &discovery));
+        // Without a secret, a bootstrap peer is listed by its id.
+        let has_fixed_port = self.addresses.iter().any(|it| it.port() != 0);
+        let is_listed_by_address = has_fixed_port && self.network_secret.is_some();
+        let creation = groups::CreationSetup {
+            list: bootstrap,
+            wait: self.bootstrap_wait,
+            expect: self.bootstrap_expect,
+            may_have_been_listed: !state.is_key_new || is_listed_by_address,
+            is_loopback: !self.addresses.is_empty() && self.addresses.iter().all(|it| it.ip().is_loopback()),
+            listener: listeners.registrations,
+            nearby,
+            disk: state.disk.clone(),
+            stored: groups::read_registrations(&*runtime, state.disk.clone()).await,
+        };
         let gates = tickets::start(&tasks, &connections, &discovery, listeners.tickets);
         let streams = streams::start(
             &tasks,
@@ -150,12 +164,9 @@ impl NetworkBuilder {
             discovery: &discovery,
             gates: &gates,
             listener: listeners.bonds,
-            creations: listeners.creations,
-            is_known: !state.is_key_new,
+            creation,
             store: state.store.clone(),
             skipped,
-            bootstrap,
-            nearby,
             departure_window,
             bonds: self.bonds,
         });

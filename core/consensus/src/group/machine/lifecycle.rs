@@ -115,9 +115,13 @@ impl<S: StateMachine> GroupMachine<S> {
         if is_reset {
             self.group.leave_generation(now);
         } else {
-            self.is_deleted = true;
-            self.group.stop(StopReason::Deleted);
+            self.delete();
         }
+    }
+
+    pub(super) fn delete(&mut self) {
+        self.is_deleted = true;
+        self.group.stop(StopReason::Deleted);
     }
 
     // ---- Shutdown ----

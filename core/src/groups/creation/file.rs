@@ -1,0 +1,96 @@
+//! Stores the registration table in the data directory.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smalti_base::id::Digest;
+use smalti_base::time::Duration;
+use smalti_base::wire;
+use smalti_consensus::creation::{Input, Stored};
+use tokio_util::sync::CancellationToken;
+
+use super::Creation;
+use crate::runtime::{Disk, Runtime, run_blocking};
+use crate::store::text_file;
+use crate::task::Tasks;
+
+const NAME: &str = "registrations";
+const LEN_MAX: u64 = 256 << 20;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Reads the table. If the file is unreadable, the node starts like a node with an empty disk, and
+/// reads the table from the other bootstrap peers before it serves.
+pub(crate) async fn read(runtime: &dyn Runtime, disk: Option<Arc<dyn Disk>>) -> Stored {
+    let Some(disk) = disk else {
+        return Stored::default();
+    };
+    let read = move || decode(&text_file::read_bytes(&*disk, NAME, LEN_MAX)?);
+    match run_blocking(runtime, "read registrations", read).await {
+        Some(Ok(stored)) => stored,
+        Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(file = NAME, %error, "failed to read the group registrations; rebuilding them from other nodes");
+            Stored::default()
+        }
+        _ => Stored::default(),
+    }
+}
+
+/// Replaces the file in the background, retrying until it succeeds. The returned token is cancelled
+/// when the first attempt has ended.
+pub(super) fn save(tasks: &Tasks, disk: Arc<dyn Disk>, bytes: Bytes, creation: Creation) -> CancellationToken {
+    let (ended, spawner) = (CancellationToken::new(), tasks.clone());
+    let guard = ended.clone().drop_guard();
+    // The node must not release its data directory while a write is in progress.
+    tasks.spawn_until_done("save registrations", async move {
+        let (_guard, runtime) = (guard, spawner.runtime());
+        let (directory, contents) = (disk.clone(), bytes.clone());
+        let write = move || text_file::replace(&*directory, NAME, &contents);
+        match run_blocking(&**runtime, "write registrations", write).await {
+            Some(Ok(())) => creation.input(Input::Saved),
+            Some(Err(error)) => {
+                tracing::warn!(file = NAME, %error, "failed to save the group registrations; retrying");
+                let delay = runtime.sleep_until(runtime.now() + RETRY_INTERVAL, "retry a save");
+                spawner.clone().spawn("retry saving registrations", async move {
+                    delay.await;
+                    save(&spawner, disk, bytes, creation);
+                });
+            }
+            None => {}
+        }
+    });
+    ended
+}
+
+fn checksum(bytes: &[u8]) -> Digest {
+    Digest::of("smalti registrations 1", &[bytes])
+}
+
+pub(super) fn encode(stored: &Stored) -> Bytes {
+    let mut bytes = wire::encode(stored).expect("ids and numbers can be encoded");
+    bytes.extend_from_slice(checksum(&bytes).as_bytes());
+    bytes.into()
+}
+
+fn decode(bytes: &[u8]) -> io::Result<Stored> {
+    let body = bytes.split_last_chunk();
+    let body = body.filter(|(body, sum)| checksum(body).as_bytes() == *sum);
+    let stored = body.and_then(|(body, _)| wire::decode(body).ok());
+    stored.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the file is corrupt"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flipped_bit_or_a_truncation_is_detected() {
+        let bytes = encode(&Stored::default());
+        assert_eq!(decode(&bytes).unwrap(), Stored::default());
+        for index in 0..bytes.len() {
+            let mut corrupt = bytes.to_vec();
+            corrupt[index] ^= 1;
+            assert!(decode(&corrupt).is_err() && decode(&bytes[..index]).is_err());
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Carries out the outputs of the creation state machine.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::sync::IgnorePoison;
+use smalti_consensus::creation::{
+    Bootstrap, GroupInput, GroupOutput, GroupSettings, Input, Output,
+};
+use smalti_discovery::BootstrapPeer;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::links::{self, LinkId, Message, OpenLink, Registrations, Role};
+use super::{Creation, file, unlisted};
+use crate::connections::Connections;
+use crate::connections::link::{Link, Protocol};
+use crate::discovery::Discovery;
+use crate::groups::inbox;
+use crate::runtime::Disk;
+use crate::task::{Tasks, driver};
+
+pub(super) enum Event {
+    Input(Input),
+    Join(GroupId, Box<GroupSettings>, mpsc::UnboundedSender<inbox::Event>),
+    Delete(GroupId, oneshot::Sender<()>),
+    Opened(Box<Link<Registrations>>, Role),
+    Message(LinkId, Message, OwnedSemaphorePermit),
+    Closed(LinkId),
+    /// The sender is dropped once all links are closed.
+    ShutDown(mpsc::Sender<()>),
+}
+
+struct Group {
+    worker: mpsc::UnboundedSender<inbox::Event>,
+    deletions: Vec<oneshot::Sender<()>>,
+}
+
+pub(super) struct Host {
+    tasks: Tasks,
+    connections: Connections,
+    discovery: Discovery,
+    list: Vec<BootstrapPeer>,
+    disk: Option<Arc<dyn Disk>>,
+    creation: Creation,
+    groups: BTreeMap<GroupId, Group>,
+    links: BTreeMap<(PeerId, Role), OpenLink>,
+    links_opened: u64,
+    /// Dropping a guard cancels the attempt to connect.
+    connecting: BTreeMap<PeerId, DropGuard>,
+    /// Cancelled when the latest save has ended.
+    saved: Option<CancellationToken>,
+    is_shut_down: bool,
+}
+
+impl Host {
+    pub(super) fn new(
+        tasks: &Tasks,
+        connections: &Connections,
+        discovery: &Discovery,
+        list: Vec<BootstrapPeer>,
+        disk: Option<Arc<dyn Disk>>,
+        creation: Creation,
+    ) -> Self {
+        Self {
+            tasks: tasks.clone(),
+            connections: connections.clone(),
+            discovery: discovery.clone(),
+            list,
+            disk,
+            creation,
+            groups: BTreeMap::new(),
+            links: BTreeMap::new(),
+            links_opened: 0,
+            connecting: BTreeMap::new(),
+            saved: None,
+            is_shut_down: false,
+        }
+    }
+
+    fn opened(&mut self, link: Link<Registrations>, role: Role) -> Option<Input> {
+        let peer = link.peer();
+        if role == Role::Client {
+            // The state machine has cancelled this attempt, or a later one has succeeded.
+            self.connecting.remove(&peer)?;
+        }
+        self.links_opened += 1;
+        let id = LinkId {
+            key: (peer, role),
+            number: self.links_opened,
+        };
+        let link = links::spawn(&self.tasks, link, id, self.creation.clone());
+        self.links.insert(id.key, link);
+        Some(match role {
+            Role::Client => Input::Connected(peer),
+            Role::Registrar => Input::SessionClosed(peer),
+        })
+    }
+
+    fn is_current(&self, id: LinkId) -> bool {
+        self.links.get(&id.key).is_some_and(|link| link.number == id.number)
+    }
+
+    fn send(&mut self, key: (PeerId, Role), message: Message) {
+        let link = self.links.get(&key);
+        if link.is_some_and(|link| link.queue.try_send(message).is_err()) {
+            // Later messages must not overtake the lost one.
+            self.links.remove(&key);
+            self.creation.input(closed(key));
+        }
+    }
+
+    fn connect(&mut self, peer: PeerId) {
+        let addresses = self.connections.addresses();
+        let listed = self.list.iter().filter_map(BootstrapPeer::peer).find(|it| it.id == peer);
+        if let Some(listed) = listed.filter(|_| addresses.addresses(peer).is_empty()) {
+            addresses.learn(&listed);
+        }
+        let cancel = CancellationToken::new();
+        self.connecting.insert(peer, cancel.clone().drop_guard());
+        let (connections, creation) = (self.connections.clone(), self.creation.clone());
+        self.tasks.spawn("connect to bootstrap peer", async move {
+            match cancel.run_until_cancelled(connections.open(peer)).await {
+                Some(Ok(link)) => creation.push(Event::Opened(Box::new(link), Role::Client)),
+                Some(Err(error)) => {
+                    tracing::debug!(peer = %peer.short(), %error, "bootstrap peer unreachable");
+                }
+                None => {}
+            }
+        });
+    }
+
+    fn identify(&self, addresses: Vec<SocketAddr>) {
+        let listed = self.list.iter().find(|it| it.id.is_none() && it.addresses == addresses);
+        let is_resolved = listed.is_none();
+        let at = listed.cloned().unwrap_or_else(|| BootstrapPeer {
+            id: None,
+            addresses: addresses.clone(),
+            hosts: Vec::new(),
+        });
+        let (connections, discovery) = (self.connections.clone(), self.discovery.clone());
+        let creation = self.creation.clone();
+        self.tasks.spawn("identify bootstrap peer", async move {
+            match connections.identify(&at, Registrations::ALPN).await {
+                Ok(peer) => {
+                    creation.input(Input::Identified(addresses, peer.id));
+                    // Discovery dials only one node of a name, which could leave several networks.
+                    if is_resolved {
+                        unlisted::meet(&discovery, peer).await;
+                    }
+                }
+                Err(error) => tracing::debug!(%at, %error, "bootstrap peer unreachable"),
+            }
+        });
+    }
+
+    fn notify(&mut self, group: GroupId, output: GroupOutput) {
+        let Some(group) = self.groups.get_mut(&group) else {
+            return;
+        };
+        // Sending fails only if the receiver is no longer interested.
+        if output == GroupOutput::DeleteCommitted {
+            for done in group.deletions.drain(..) {
+                let _ = done.send(());
+            }
+        }
+        let _ = group.worker.send(inbox::Event::Creation(output));
+    }
+
+    fn shut_down(&mut self, guard: mpsc::Sender<()>) {
+        self.is_shut_down = true;
+        let links = std::mem::take(&mut self.links).into_iter();
+        let clients = links.filter(|((_, role), _)| *role == Role::Client);
+        let ends = clients.map(|(_, link)| link.closed).chain(self.saved.take());
+        let ends: Vec<CancellationToken> = ends.collect();
+        self.tasks.spawn("end of group creation", async move {
+            for end in ends {
+                end.cancelled().await;
+            }
+            drop(guard);
+        });
+    }
+}
+
+const fn closed((peer, role): (PeerId, Role)) -> Input {
+    match role {
+        Role::Client => Input::Disconnected(peer),
+        Role::Registrar => Input::SessionClosed(peer),
+    }
+}
+
+impl driver::Host for Host {
+    type Machine = Bootstrap;
+    type Event = Event;
+
+    fn input(&mut self, event: Event) -> Option<Input> {
+        match event {
+            _ if self.is_shut_down => None,
+            Event::Input(input) => {
+                if let Input::Leave(group) = &input {
+                    self.groups.remove(group);
+                }
+                Some(input)
+            }
+            Event::Join(group, settings, worker) => {
+                let deletions = Vec::new();
+                self.groups.insert(group, Group { worker, deletions });
+                Some(Input::Join(group, settings))
+            }
+            Event::Delete(group, done) => {
+                let deletions = &mut self.groups.get_mut(&group)?.deletions;
+                deletions.retain(|it| !it.is_closed());
+                deletions.push(done);
+                Some(Input::Group(group, GroupInput::Delete))
+            }
+            Event::Opened(link, role) => self.opened(*link, role),
+            Event::Message(id, message, _permit) if self.is_current(id) => match (id.key, message) {
+                ((peer, Role::Client), Message::Reply(reply)) => Some(Input::Reply(peer, reply)),
+                ((peer, Role::Registrar), Message::Request(it)) => Some(Input::Request(peer, it)),
+                (key, _) => self.links.remove(&key).map(|_| closed(key)),
+            },
+            Event::Closed(id) if self.is_current(id) => {
+                self.links.remove(&id.key).map(|_| closed(id.key))
+            }
+            Event::Message(..) | Event::Closed(_) => None,
+            Event::ShutDown(guard) => {
+                self.shut_down(guard);
+                None
+            }
+        }
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Resolve(hosts) => {
+                let (connections, creation) = (self.connections.clone(), self.creation.clone());
+                self.tasks.spawn("resolve bootstrap peer", async move {
+                    let found = connections.resolve_all(&hosts).await;
+                    creation.input(Input::Resolved(hosts, found));
+                });
+            }
+            Output::Identify(addresses) => self.identify(addresses),
+            Output::Connect(peer) => self.connect(peer),
+            Output::Disconnect(peer) => {
+                self.connecting.remove(&peer);
+                self.links.remove(&(peer, Role::Client));
+            }
+            Output::Request(peer, it) => self.send((peer, Role::Client), Message::Request(it)),
+            Output::Reply(peer, it) => self.send((peer, Role::Registrar), Message::Reply(it)),
+            Output::CloseSession(peer) => drop(self.links.remove(&(peer, Role::Registrar))),
+            Output::Advertise(is_unlisted) => {
+                unlisted::advertise(&self.tasks, &self.discovery, is_unlisted);
+            }
+            Output::Save(stored) => {
+                if let Some(disk) = self.disk.clone() {
+                    let (bytes, creation) = (file::encode(&stored), self.creation.clone());
+ self.saved = Some(file::save(&self.tasks, disk, bytes, creation));
+                }
+            }
+            Output::Group(group, output) => self.notify(group, output),
+        }
+    }
+
+    fn end_turn(&mut self, machine: &Bootstrap) -> ControlFlow<()> {
+        *self.creation.unreachable.lock().ignore_poison() = machine.unreachable();
+        match self.is_shut_down {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        }
+    }
+}

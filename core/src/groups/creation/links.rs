@@ -1,0 +1,121 @@
+//! Moves messages between links and the state machine.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::PeerId;
+use smalti_base::wire::Alpn;
+use smalti_consensus::creation::{Reply, Request};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::Creation;
+use super::host::Event;
+use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
+use crate::connections::{LinkError, Listener};
+use crate::task::Tasks;
+
+/// The maximum number of unsent messages, which is enough for a full table. A peer that reads too
+/// slowly loses its link.
+const UNSENT_MAX: usize = 16_384;
+/// The maximum number of received messages of one link that wait for the state machine.
+const UNHANDLED_MAX: usize = 64;
+
+/// The protocol between clients and registrars.
+pub(crate) struct Registrations;
+
+impl Protocol for Registrations {
+    const ALPN: Alpn = Alpn::new("/smalti/registrations/1");
+    const MESSAGE_LEN_MAX: usize = 256 << 10;
+    type Message = Message;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Message {
+    Request(Request),
+    Reply(Reply),
+}
+
+/// The role of this node on a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    Client,
+    Registrar,
+}
+
+/// Distinguishes a link from earlier links with the same peer and role.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LinkId {
+    pub(super) key: (PeerId, Role),
+    pub(super) number: u64,
+}
+
+/// The state machine's end of a link. Dropping it closes the link after the queued messages.
+pub(super) struct OpenLink {
+    pub(super) number: u64,
+    pub(super) queue: mpsc::Sender<Message>,
+    pub(super) closed: CancellationToken,
+    _closing: DropGuard,
+}
+
+pub(super) async fn accept(mut listener: Listener<Registrations>, creation: Creation) {
+    while let Some(link) = listener.accept().await {
+        creation.push(Event::Opened(Box::new(link), Role::Registrar));
+    }
+}
+
+pub(super) fn spawn(tasks: &Tasks, link: Link<Registrations>, id: LinkId, creation: Creation) -> OpenLink {
+    let (queue, queued) = mpsc::channel(UNSENT_MAX);
+    let (closing, closed) = (CancellationToken::new(), CancellationToken::new());
+    let connection = link.lease().connection().clone();
+    let is_overdue = closed_for_long(tasks.clone(), closing.clone(), connection);
+    let (sender, receiver) = link.split();
+    let guard = closed.clone().drop_guard();
+    tasks.spawn("registration link", async move {
+        let result = crate::select! {
+            result = send(sender, queued) => result,
+            () = is_overdue => Ok(()),
+            result = receive(receiver, id, &creation) => result,
+        };
+        if let Err(error) = result {
+            tracing::debug!(peer = %id.key.0.short(), %error, "registration link lost");
+        }
+        creation.push(Event::Closed(id));
+        drop(guard);
+    });
+    OpenLink {
+        number: id.number,
+        queue,
+        closed,
+        _closing: closing.drop_guard(),
+    }
+}
+
+async fn send(
+    mut sender: LinkSender<Registrations>,
+    mut queued: mpsc::Receiver<Message>,
+) -> Result<(), LinkError> {
+    let mut batch = Vec::new();
+    while queued.recv_many(&mut batch, UNHANDLED_MAX).await > 0 {
+        for message in batch.drain(..) {
+            sender.queue(&message)?;
+        }
+        sender.flush().await?;
+    }
+    sender.finish();
+    sender.stopped().await.map(drop)
+}
+
+async fn receive(
+    mut receiver: LinkReceiver<Registrations>,
+    id: LinkId,
+    creation: &Creation,
+) -> Result<(), LinkError> {
+    let budget = Arc::new(Semaphore::new(UNHANDLED_MAX));
+    while let Some(message) = receiver.recv().await? {
+        if let Ok(permit) = budget.clone().acquire_owned().await {
+            creation.push(Event::Message(id, message, permit));
+        }
+    }
+    Ok(())
+}
