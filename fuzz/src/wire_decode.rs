@@ -21,7 +21,7 @@ use smalti_base::wire::{
 };
 use smalti_consensus as consensus;
 use smalti_consensus::{
-    Batch, Genesis, CommandsBuilder, Entry, Envelope, Generation, Index, Member, Payload, Rules,
+    Batch, CommandsBuilder, Entry, Envelope, Generation, Genesis, Index, Member, Payload, Rules,
     Run, Sequence, SessionId, Term,
 };
 use smalti_discovery::{

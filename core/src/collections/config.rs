@@ -2,8 +2,8 @@
 
 use smalti_base::id::{Digest, StoreId};
 use smalti_base::time::Duration;
-use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
 use smalti_consensus::Config;
+use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
 
 use crate::groups::{COMMAND_TIMEOUT, Storage};
 use crate::tickets::{TicketValidator, Validators};

@@ -18,9 +18,9 @@ use super::opened::{Committed, Opened};
 use super::view::View;
 use super::when::When;
 use crate::collections::kinds::{Batch, Results, Ticket};
-use crate::groups::DeleteError;
 use crate::groups::{
-    CommandError, Discarded, Executed, GroupEvent, GroupStatus, QueryError, Snapshot as _,
+    CommandError, DeleteError, Discarded, Executed, GroupEvent, GroupStatus, QueryError,
+    Snapshot as _,
 };
 use crate::task::events::Events;
 

@@ -20,9 +20,9 @@ use super::error::{OpenError, WriteError};
 use super::member::{Member, Shared};
 use super::view::Seen;
 use crate::collections::kinds::{Batch, Results};
-use crate::groups::{DeleteError, 
-    CommandError, Consistency, Executed, GenerationChange, Group, GroupEvent, GroupStatus,
-    QueryError,
+use crate::groups::{
+    CommandError, Consistency, DeleteError, Executed, GenerationChange, Group, GroupEvent,
+    GroupStatus, QueryError,
 };
 use crate::runtime::BoxFuture;
 use crate::task::events::Events;

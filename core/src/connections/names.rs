@@ -44,7 +44,12 @@ impl Connections {
     }
 
     /// Completes when the names of `hosts` have addresses that are not among those that are `tried`.
-    async fn moved(&self, peer: Option<PeerId>, hosts: &[HostAddr], tried: &[SocketAddr]) -> Vec<SocketAddr> {
+    async fn moved(
+        &self,
+        peer: Option<PeerId>,
+        hosts: &[HostAddr],
+        tried: &[SocketAddr],
+    ) -> Vec<SocketAddr> {
         // Bounded, since some names have other addresses each time they are resolved.
         while !hosts.is_empty() && tried.len() < ADDRESSES_MAX {
             let (mut found, _) = self.resolve(peer, hosts).await;
@@ -65,7 +70,11 @@ impl Connections {
     }
 
     /// Returns the addresses at which to dial `peer`, and the last lookup error.
-    async fn resolve(&self, peer: Option<PeerId>, hosts: &[HostAddr]) -> (Vec<SocketAddr>, Option<DialError>) {
+    async fn resolve(
+        &self,
+        peer: Option<PeerId>,
+        hosts: &[HostAddr],
+    ) -> (Vec<SocketAddr>, Option<DialError>) {
         let (mut found, failure) = self.look_up(hosts).await;
         // Resolvers sort a node's own address first, so the node would only ever reach itself.
         let own = self.0.endpoint.addresses();

@@ -111,6 +111,7 @@ impl GroupEvent {
                 );
                 Self::Recovered(Arc::new((*recovered).into()))
             }
+            consensus::Event::LeaveRefused(_) => return None,
             consensus::Event::Differs(peer, difference) => {
                 tracing::error!(%group, peer = %peer.short(), %difference, "member has incompatible options");
                 Self::Differs(peer, difference)

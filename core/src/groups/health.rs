@@ -6,9 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
+use smalti_consensus::creation::Waiting;
 
 use super::view::GroupStatus;
-use smalti_consensus::creation::Waiting;
 
 /// The reason why a group cannot serve on a node.
 ///

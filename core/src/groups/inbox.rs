@@ -1,6 +1,5 @@
 //! What comes to a group's worker, in one queue.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,11 +7,11 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_consensus::bonds::Refusal;
-use smalti_consensus::{Commands, Generation, StorageError, WriteId};
+use smalti_consensus::creation::GroupOutput;
+use smalti_consensus::{Commands, StorageError, WriteId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Outcomes;
-use smalti_consensus::creation::GroupOutput;
 use super::query::{Consistency, Query};
 use super::switchboard::Inbox;
 

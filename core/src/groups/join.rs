@@ -180,7 +180,8 @@ impl Joining {
             has_readers: access.verifier().is_some(),
             needs_ticket: gate.is_some(),
         };
-        node.creation.join(group, settings, registration.events.clone());
+        node.creation
+            .join(group, settings, registration.events.clone());
         if let Some(gate) = &gate {
             self.await_own_ticket(group, gate);
         }
@@ -243,7 +244,12 @@ impl Joining {
     }
 
     /// Returns the state that the group's handles share with the worker.
-    fn membership(&self, registration: &Registration, parts: &Parts, access: &WriteAccess) -> Membership {
+    fn membership(
+        &self,
+        registration: &Registration,
+        parts: &Parts,
+        access: &WriteAccess,
+    ) -> Membership {
         Membership {
             group: registration.group,
             name: registration.name.clone(),

@@ -115,7 +115,11 @@ impl Membership {
         // The node may have joined the group again, and this handle must not delete that group.
         if self.status.get().stopped.is_none() {
             let stored = creation.delete(self.group);
-            match self.tasks.timeout(self.command_timeout, "delete group", stored).await {
+            match self
+                .tasks
+                .timeout(self.command_timeout, "delete group", stored)
+                .await
+            {
                 None => return Err(DeleteError::TimedOut),
                 Some(Ok(())) => {
                     self.ended().await;

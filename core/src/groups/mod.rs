@@ -75,14 +75,14 @@ pub use registry::Groups;
 pub(crate) use registry::{Foundation, start};
 pub(crate) use skipped::SkippedEntries;
 pub use smalti_consensus::bonds::{BondState, Config as BondsConfig, Refusal};
+pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
 pub use smalti_consensus::{
-    ApplyContext, Config as ConsensusConfig, ConfigError, Difference, Generation,
-    Index, LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, Term,
+    ApplyContext, Config as ConsensusConfig, ConfigError, Difference, Generation, Index,
+    LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, Term,
     Version,
 };
 pub use view::{Bond, Bonds, Committed, Condition, GroupStatus, IndexRange, When};
-pub use smalti_consensus::creation::Waiting;
 
 pub use crate::admin::inspection::GroupReport;
 pub use crate::admin::operations::OperationError;

@@ -142,7 +142,9 @@ impl Groups {
     pub fn unreachable_bootstrap_peers(&self) -> Vec<(String, Duration)> {
         let now = self.0.tasks.runtime().now();
         let peers = self.0.creation.unreachable().into_iter();
-        peers.map(|(peer, since)| (peer, now.since(since))).collect()
+        peers
+            .map(|(peer, since)| (peer, now.since(since)))
+            .collect()
     }
 
     /// Creates an empty group that this node has joined, without a quorum of the bootstrap peers.
@@ -159,18 +161,26 @@ impl Groups {
         self.force_creation(group, false)
     }
 
-    pub(super) fn force_creation(&self, group: GroupId, is_restore: bool) -> Result<(), OperationRefused> {
+    pub(super) fn force_creation(
+        &self,
+        group: GroupId,
+        is_restore: bool,
+    ) -> Result<(), OperationRefused> {
         let (status, may_write) = self.standing(group).ok_or(OperationRefused::NotAMember)?;
         if !may_write {
             return Err(OperationRefused::ReadOnly);
         }
         match status.waiting {
             _ if status.generation.is_some() => Err(OperationRefused::Exists),
-            Some(Waiting::Members { members, .. }) if !members.is_empty() => Err(OperationRefused::Exists),
+            Some(Waiting::Members { members, .. }) if !members.is_empty() => {
+                Err(OperationRefused::Exists)
+            }
             Some(Waiting::Differs(..) | Waiting::Attempt(_)) => Err(OperationRefused::Exists),
             None | Some(Waiting::Searching | Waiting::Ticket) => Err(OperationRefused::NotWaiting),
             Some(_) => {
-                self.0.creation.send(group, GroupInput::Force { is_restore });
+                self.0
+                    .creation
+                    .send(group, GroupInput::Force { is_restore });
                 Ok(())
             }
         }
@@ -315,8 +325,8 @@ impl Groups {
         };
         match joined.status.get().stopped {
             None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted) => {
- members.remove(&group);
-}
+                members.remove(&group);
+            }
             Some(_) => joined.is_over = true,
         }
     }
@@ -373,7 +383,10 @@ impl Groups {
             let _ = ended.wait_for(|ended| *ended).await;
         }
         // A registration that is not withdrawn in time expires later.
-        let left = self.0.tasks.timeout(LEAVE_TIMEOUT, "leave messages", self.0.creation.shut_down());
+        let left =
+            self.0
+                .tasks
+                .timeout(LEAVE_TIMEOUT, "leave messages", self.0.creation.shut_down());
         futures_util::future::join(left, self.0.switchboard.close()).await;
     }
 
@@ -419,7 +432,9 @@ impl Groups {
         for (group, membership) in &mut *members {
             let is_advertised = advertised.contains(group);
             if membership.is_advertised.replace(is_advertised) != Some(is_advertised) {
-                self.0.creation.send(*group, GroupInput::Advertised(is_advertised));
+                self.0
+                    .creation
+                    .send(*group, GroupInput::Advertised(is_advertised));
             }
         }
     }

@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch};
-use smalti_consensus::testing::without_decider;
 use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Version};
 
 use super::membership::BUDGET;
@@ -363,8 +362,7 @@ fn generation_is_told_once_it_is_durable(config: Config) {
 
 #[test]
 fn that_a_generation_has_begun_is_told_once_no_crash_takes_it_back() {
-    // The decider would have to write first, too.
-    generation_is_told_once_it_is_durable(without_decider());
+    generation_is_told_once_it_is_durable(Config::default());
 }
 
 fn who_has_left_begins_anew(config: Config) {
@@ -450,6 +448,6 @@ fn deliberate_bugs_are_noticed() {
     ];
     assert_noticed(&noticed_by, |mutant| Config {
         mutant: Some(mutant),
-        ..without_decider()
+        ..Config::default()
     });
 }

@@ -9,12 +9,12 @@ use std::task::{Context, Poll};
 
 use smalti_base::id::PeerId;
 use smalti_consensus::bonds::{BondInfo, BondState};
+use smalti_consensus::creation::Waiting;
 use smalti_consensus::{Generation, Index, Position, Role, Status, Term, Version};
 use tokio::sync::mpsc;
 
 use super::error::Stopped;
 use super::inbox::Event;
-use smalti_consensus::creation::Waiting;
 use crate::task::watched::{Edge, Watched};
 
 /// Entries of a log that follow each other.

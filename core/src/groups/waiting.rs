@@ -32,7 +32,12 @@ impl Wait {
     }
 
     /// Returns the current reason, and logs it if it is due.
-    pub(super) fn update(&mut self, now: Instant, group: GroupId, is_forming: bool) -> Option<Waiting> {
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        is_forming: bool,
+    ) -> Option<Waiting> {
         let differs = self.differing.filter(|_| is_forming);
         let differs = differs.map(|(peer, difference)| Waiting::Differs(peer, difference));
         let Some(reason) = differs.or_else(|| self.reported.clone()) else {

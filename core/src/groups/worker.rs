@@ -14,7 +14,8 @@ use smalti_consensus as consensus;
 use smalti_consensus::creation::{GroupInput, GroupOutput};
 use smalti_consensus::group::{Former, GroupMachine};
 use smalti_consensus::{
-    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Version, WriteId,
+    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Version,
+    WriteId,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -178,7 +179,10 @@ impl Worker {
     fn deadline(&self) -> Option<(Instant, &'static str)> {
         let calls = self.calls.poll_timeout().map(|at| (at, "command timeout"));
         let machine = self.parts.machine.poll_timeout();
-        let waiting = self.wait.poll_timeout().map(|at| (at, "long wait for a group"));
+        let waiting = self
+            .wait
+            .poll_timeout()
+            .map(|at| (at, "long wait for a group"));
         [machine, calls, waiting].into_iter().flatten().min()
     }
 
@@ -329,7 +333,9 @@ impl Worker {
         };
         let announced = &self.parts.announced;
         announced.send_if_modified(|it| std::mem::replace(it, generation) != generation);
-        self.parts.creation.send(self.parts.group, GroupInput::Claim(claim));
+        self.parts
+            .creation
+            .send(self.parts.group, GroupInput::Claim(claim));
     }
 
     fn shut_down(&mut self) {

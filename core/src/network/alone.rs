@@ -141,28 +141,50 @@ impl Stores for Alone {
         let store = OpenStore {
             storage: Box::new(InMemoryStorage::new()),
             secret_key: given.unwrap_or_else(|| SecretKey::from("alone")),
-            disk: Arc::new(Full),
+            disk: Arc::new(Sink),
             is_new: true,
         };
         Box::pin(std::future::ready(Ok(store)))
     }
 }
 
-/// A directory in which nothing is, and nothing can be put.
+/// A directory, and a file in it, that discard all writes.
 #[derive(Debug)]
-struct Full;
+struct Sink;
 
-impl Disk for Full {
+impl DiskFile for Sink {
+    fn read_at(&self, _offset: u64, _into: &mut [u8]) -> io::Result<()> {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    }
+
+    fn write_at(&self, _offset: u64, _bytes: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn set_len(&self, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(0)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Disk for Sink {
     fn open(&self, _name: &str) -> io::Result<Arc<dyn DiskFile>> {
         Err(io::ErrorKind::NotFound.into())
     }
 
     fn create(&self, _name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        Err(io::ErrorKind::StorageFull.into())
+        Ok(Arc::new(Self))
     }
 
     fn rename(&self, _from: &str, _to: &str) -> io::Result<()> {
-        Err(io::ErrorKind::NotFound.into())
+        Ok(())
     }
 
     fn remove(&self, _name: &str) -> io::Result<()> {

@@ -7,8 +7,8 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Batch, Certificate, Genesis, Commands, CommandsBuilder,
-    Configuration, CreationRule, Entry, Envelope, Generation, Hello, Index, Inquiry, Kept,
+    Append, AppendOutcome, AppendReply, Batch, Certificate, Commands, CommandsBuilder,
+    Configuration, CreationRule, Entry, Envelope, Generation, Genesis, Hello, Index, Inquiry, Kept,
     LeadershipPreference, Manifest, Member, Merge, Message, Offer, Owner, Part, Payload, Position,
     RecoveryPromise, Relay, Remains, Rules, Run, Runs, Seal, Sequence, SessionId, Status,
     StorageClass, Term, Terms, Vote, VoteRequest, Weight,

@@ -22,7 +22,6 @@ fn quick() -> CollectionConfig {
         heartbeat_jitter: Duration::from_millis(20),
         election_timeout: Duration::from_millis(400),
         election_timeout_jitter: Duration::from_millis(200),
-        bootstrap_delay: Duration::from_millis(300),
         ..ConsensusConfig::default()
     })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{SinkExt, StreamExt};
 use smalti::collections::{CollectionConfig, Map};
 use smalti::discovery::Config;
-use smalti::groups::{CreationRule, Storage};
+use smalti::groups::Storage;
 use smalti::{Network, NetworkBuilder, unique_id};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -139,9 +139,9 @@ async fn a_node_is_ready_once_its_groups_answer() {
     assert_eq!(get(&first, "/livez").await, (200, "ok\n".to_owned()));
     assert_eq!(get(&first, "/readyz").await, (200, "ok\n".to_owned()));
     assert_eq!(get(&first, "/else").await.0, 404);
-    // It waits for another one.
-    let config = || CollectionConfig::default().with_creation(CreationRule::Expect(2));
-    let prices = Map::<u8, u8>::writer_with_config(&first, unique_id!("prices"), config());
+    // The first node waits until the second node creates the map.
+    let config = CollectionConfig::default().join_only();
+    let prices = Map::<u8, u8>::writer_with_config(&first, unique_id!("prices"), config);
     let prices = soon("the first", prices).await.unwrap();
     let (status, why) = get(&first, "/readyz").await;
     assert_eq!(status, 503);
@@ -155,7 +155,7 @@ async fn a_node_is_ready_once_its_groups_answer() {
         assert!(scraped.lines().any(|line| line == sample), "{scraped}");
     }
     let second = node(Some(&first)).build().await.unwrap();
-    let there = Map::<u8, u8>::writer_with_config(&second, unique_id!("prices"), config());
+    let there = Map::<u8, u8>::writer(&second, unique_id!("prices"));
     let there = soon("the second", there).await.unwrap();
     soon("the map", prices.online()).await.unwrap();
     assert_eq!(get(&first, "/readyz").await, (200, "ok\n".to_owned()));

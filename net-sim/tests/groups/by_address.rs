@@ -1,4 +1,4 @@
-//! Nodes that know their decider by its address alone.
+//! Nodes that know their bootstrap peer only by a DNS name.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -33,9 +33,9 @@ async fn live(
     while phase.get() < begins {
         sleep(Duration::from_millis(100)).await;
     }
-    let decider: BootstrapPeer = "door:4400".parse()?;
+    let door: BootstrapPeer = "door:4400".parse()?;
     let builder = NetworkBuilder::new("simulation").with_network_secret("secret");
-    let network = builder.with_bootstrap(decider.clone());
+    let network = builder.with_bootstrap(door);
     let network = network.build_on(runtime).await?;
     let group = join(&network).await?;
     let line = Line {
@@ -43,7 +43,7 @@ async fn live(
         number: 0,
     };
     while phase.get() < Phase::Over {
-        if group.status().waiting == Some(Waiting::DeciderAt(decider.clone())) {
+        if group.status().waiting == Some(Waiting::Unreachable(["door:4400".to_owned()].into())) {
             notes.answer(name);
         }
         let is_new = !notes.acknowledged().contains(&line);
@@ -58,11 +58,11 @@ async fn live(
 
 /// The machine behind the address gets a new key while a group lives that it has let be created.
 #[test]
-fn no_second_group_is_created_where_the_decider_was_replaced() {
+fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
     let (notes, phase) = (Notes::default(), Rc::new(Cell::new(Phase::Begun)));
     let lives = Cell::new(0);
     let mut simulation = Simulation::new(41).service_with(
-        "decider",
+        "seed",
         move |builder| {
             lives.set(lives.get() + 1);
             let key = format!("machine {}", lives.get());
@@ -84,19 +84,19 @@ fn no_second_group_is_created_where_the_decider_was_replaced() {
     let simulation = simulation.script(move |control| {
         let (notes, phase) = (notes.clone(), phase.clone());
         async move {
-            // The address leads nowhere: nobody decides in the place of who will answer there.
+            // The name does not resolve yet, so no node may create the group.
             control.sleep(Duration::from_secs(20)).await;
             assert_eq!(notes.acknowledged(), []);
             assert!(["a", "b"].iter().all(|host| notes.answers_of(host) > 0));
-            control.point("door", "decider");
+            control.point("door", "seed");
             control.wait_until(|| notes.acknowledged().len() == 2).await;
 
-            control.crash("decider");
-            control.partition(["a", "b"], ["decider", "late"]);
-            control.restart("decider");
+            control.crash("seed");
+            control.partition(["a", "b"], ["seed", "late"]);
+            control.restart("seed");
             phase.set(Phase::Replaced);
             control.sleep(Duration::from_secs(10)).await;
-            control.repair(["a", "b"], "decider");
+            control.repair(["a", "b"], "seed");
             control.sleep(Duration::from_secs(30)).await;
             assert_eq!(notes.acknowledged().len(), 2, "there is a second group");
             control.repair_all();
@@ -112,7 +112,7 @@ fn no_second_group_is_created_where_the_decider_was_replaced() {
     simulation.run().unwrap();
 }
 
-/// All nodes are given the same address, also the one that is there: it finds itself, and decides.
+/// All nodes are given the same address, also the one that is there: it finds itself.
 #[test]
 fn the_node_at_the_address_may_be_given_it_too() {
     let (notes, phase) = (Notes::default(), Rc::new(Cell::new(Phase::Begun)));

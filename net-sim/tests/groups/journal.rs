@@ -10,8 +10,7 @@ use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_core::Network;
 use smalti_core::groups::{
-    ApplyContext, ConsensusConfig, CreationRule, Group, GroupKey, JoinError, Serialized,
-    StateMachine, Storage,
+    ApplyContext, ConsensusConfig, Group, GroupKey, JoinError, Serialized, StateMachine, Storage,
 };
 
 /// A line that a host has written.
@@ -58,14 +57,6 @@ pub(crate) fn key() -> GroupKey {
 /// Joins the group of these tests.
 pub(crate) async fn join(network: &Network) -> Result<Group<Journal>, JoinError> {
     join_with(network, Storage::InMemory, ConsensusConfig::default()).await
-}
-
-/// Joins a group that each part of a network creates for itself.
-pub(crate) fn config_of_parts() -> ConsensusConfig {
-    ConsensusConfig {
-        creation: CreationRule::MayLoseWrites,
-        ..ConsensusConfig::default()
-    }
 }
 
 pub(crate) async fn join_with(

@@ -120,5 +120,7 @@ fn the_others_decide_once_the_first_has_left() {
         }
         Ok(())
     });
-    simulation.run().expect("they find another decider");
+    simulation
+        .run()
+        .expect("the remaining nodes act as the bootstrap list");
 }

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use rand_chacha::ChaCha8Rng;
 use smalti_core::NetworkBuilder;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::groups::{ConsensusConfig, CreationRule, Storage, WriteKey};
+use smalti_core::groups::{ConsensusConfig, Storage, WriteKey};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{Control, Simulation};
@@ -73,19 +73,11 @@ impl Draw {
             Storage::InMemory
         };
         let is_apart = chance(&mut rng, 200_000);
-        let creation = if is_apart {
-            CreationRule::MayLoseWrites
-        } else if chance(&mut rng, 500_000) {
-            CreationRule::Decider
-        } else {
-            CreationRule::Expect(writers as u32 / 2 + 1)
-        };
         let apart = is_apart.then(|| {
             let first = 1 + below(&mut rng, writers as u64) as usize;
             (first.min(hosts - 1), between(&mut rng, APART.0, APART.1))
         });
         let mut config = ConsensusConfig {
-            creation,
             snapshot_interval: [8, 64, 16_384][below(&mut rng, 3) as usize],
             log_window: [4, 64, 16_384][below(&mut rng, 3) as usize],
             ..ConsensusConfig::default()

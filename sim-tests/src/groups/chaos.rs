@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use smalti_core::groups::{ConsensusConfig, CreationRule, Storage};
+use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_sim::faults::{Churn, FaultPlan};
 use smalti_sim::rng::{Streams, below, between, chance};
 
@@ -60,7 +60,7 @@ impl Scenario for Chaos {
         } else {
             3 + below(&mut streams.stream("hosts"), 3) as u32
         };
-        let setting = draw_setting(&streams, hosts);
+        let setting = draw_setting(&streams);
         let setting = setting.with_mutant(options.mutant);
         let plan = draw_plan(&streams, setting.storage);
         let has_real_stores =
@@ -86,6 +86,10 @@ impl Scenario for Chaos {
         let mut simulation = troubled(seed, hosts, setting, TROUBLE, |_| Ok(()), &findings)
             .faults(plan)
             .faults_until(TROUBLE);
+        // Without a bootstrap list, a partition can create a second generation.
+        if chance(&mut streams.stream("bootstrap"), 250_000) {
+            simulation = simulation.without_bootstrap();
+        }
         if has_real_stores {
             simulation = simulation.with_real_stores();
         }
@@ -100,14 +104,9 @@ pub(crate) fn draw_sync(config: &mut ConsensusConfig, streams: &Streams) {
     hasten_catching_up(config);
 }
 
-fn draw_setting(streams: &Streams, hosts: u32) -> Setting {
+fn draw_setting(streams: &Streams) -> Setting {
     let rng = &mut streams.stream("group");
     let mut config = ConsensusConfig {
-        creation: match below(rng, 4) {
-            0 => CreationRule::MayLoseWrites,
-            1 => CreationRule::Expect(hosts / 2 + 1),
-            _ => CreationRule::Decider,
-        },
         snapshot_interval: [8, 64, 16_384][below(rng, 3) as usize],
         log_window: [4, 64, 16_384][below(rng, 3) as usize],
         ..ConsensusConfig::default()
@@ -118,7 +117,6 @@ fn draw_setting(streams: &Streams, hosts: u32) -> Setting {
         config.heartbeat_jitter /= 2;
         config.election_timeout /= 2;
         config.election_timeout_jitter /= 2;
-        config.bootstrap_delay /= 2;
         config.forward_timeout /= 2;
         config.query_timeout /= 2;
     }

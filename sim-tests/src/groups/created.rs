@@ -1,8 +1,8 @@
 //! `groups-created`: nodes create a group by default settings while their bootstrap peer starts late, stands still, is cut off in
 //! one direction, or starts again. One group forms, and nothing that it acknowledges is lost.
 //!
-//! One host at a time is in trouble, and after a restart the others have the time that the decider listens. So the run stays
-//! outside the cases in which two groups may form; `forming/a_decider_that_loses_a_group_lets_another_form` has one of them.
+//! Faults affect one host at a time, and after a restart the members have the bootstrap wait to
+//! reconnect. The run therefore never meets a condition under which two generations may form.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ const MUTE: &str = "others did not hear the bootstrap peer";
 const RESTARTED: &str = "the bootstrap peer started again";
 const OTHER_RESTARTED: &str = "another host started again";
 
-/// Members redial their decider within this time, and it listens for as long after a restart.
+/// The time in which members reconnect to a restarted bootstrap peer, which waits for them.
 const REACHED_WITHIN: Duration = Duration::from_secs(20);
 /// A host that stood still, or was cut off, has everything again within this time.
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(5);

@@ -83,13 +83,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::PendingSubscriptionCancelled
         | Mutant::PlaceBeforeCaughtUp
         | Mutant::BackupLostInSnapshot
-        | Mutant::AddressTakenForId
         | Mutant::ReaderHeard
-        // Machines alone have neither a decider, nor readers, nor members with other options; and nodes come to it seldom.
-        | Mutant::CreatorAloneRecorded
-        | Mutant::DeciderAnswersAtOnce
+        // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored
-        | Mutant::LearnersNotHeard
         | Mutant::LeaversNotReplaced
         | Mutant::JointCommitByNewVoters
         | Mutant::JointElectionByNewVoters
@@ -103,7 +99,17 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReaderBelieved
         | Mutant::ReaderRelays
         | Mutant::RecoveryUnconfirmed
-        | Mutant::VotersUnannounced
+        | Mutant::CreationUnconfirmed
+        | Mutant::FirstSyncSkipped
+        | Mutant::ColdWaitSkipped
+        | Mutant::VersionNotCompared
+        | Mutant::VersionSurvivesSync
+        | Mutant::ReplyBeforeSave
+        | Mutant::MajorityOfAddresses
+        | Mutant::ListNotFollowed
+        | Mutant::DurableRegistrationExpires
+        | Mutant::NameProvesTooMuch
+        | Mutant::ClaimNotVerified
         // A member of the other generation has to die, or to lag, while one message is on its way: 1,500 runs did not come to it.
         | Mutant::SealedForEver
         | Mutant::LeavesThoughReopened

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use rand_chacha::ChaCha8Rng;
 use rand::RngExt;
+use rand_chacha::ChaCha8Rng;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
@@ -78,7 +78,12 @@ pub(super) struct Creator {
 }
 
 impl Creator {
-    pub(super) fn new(now: Instant, config: &Config, group: GroupId, settings: GroupSettings) -> Self {
+    pub(super) fn new(
+        now: Instant,
+        config: &Config,
+        group: GroupId,
+        settings: GroupSettings,
+    ) -> Self {
         Self {
             group,
             credential: settings.prover.credential(config.local, config.incarnation),
@@ -139,7 +144,9 @@ impl Creator {
                     self.since = now;
                 }
                 self.was_registered |= is_member(&claim);
-                self.forced = self.forced.filter(|_| is_member(&claim) && !is_member(&self.claim));
+                self.forced = self
+                    .forced
+                    .filter(|_| is_member(&claim) && !is_member(&self.claim));
                 (self.claim, self.is_confirmed) = (claim, false);
                 self.restate(Phase::Idle(now));
             }
@@ -150,10 +157,18 @@ impl Creator {
             GroupInput::Admitted => self.settings.needs_ticket = false,
             GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate { .. }) => {
                 let known = self.registered().map(|(epoch, _)| epoch);
-                let epoch = known.max(self.tombstones.epoch()).unwrap_or(0).saturating_add(1);
-                self.forced = Some(if is_restore { Forced::Restoring } else { Forced::Complete });
+                let epoch = known
+                    .max(self.tombstones.epoch())
+                    .unwrap_or(0)
+                    .saturating_add(1);
+                self.forced = Some(if is_restore {
+                    Forced::Restoring
+                } else {
+                    Forced::Complete
+                });
                 self.restate(Phase::Creating(now + ATTEMPT_TIMEOUT));
-                self.outputs.push_back(GroupOutput::Create { epoch, is_restore });
+                self.outputs
+                    .push_back(GroupOutput::Create { epoch, is_restore });
             }
             GroupInput::Force { .. } => {}
             GroupInput::Restored => self.forced = self.forced.map(|_| Forced::Complete),
@@ -226,7 +241,11 @@ impl Creator {
         // generation of a group that has data.
         let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate { .. });
         let allows_fallback = self.settings.storage == StorageClass::Volatile && is_new;
-        peers.has_quorum(agreeing, now.since(self.since) >= FAILURE_TIMEOUT, allows_fallback)
+        peers.has_quorum(
+            agreeing,
+            now.since(self.since) >= FAILURE_TIMEOUT,
+            allows_fallback,
+        )
     }
 
     fn agreeing(&self, agrees: impl Fn(&View) -> bool) -> BTreeSet<PeerId> {
@@ -261,7 +280,8 @@ impl Creator {
                 if self.has_quorum(now, peers, accepted) {
                     let epoch = self.tombstones.epoch().map_or(0, |it| it.saturating_add(1));
                     let is_restore = false;
-                    self.outputs.push_back(GroupOutput::Create { epoch, is_restore });
+                    self.outputs
+                        .push_back(GroupOutput::Create { epoch, is_restore });
                     self.phase = Phase::Creating(now + ATTEMPT_TIMEOUT);
                     return None;
                 }
@@ -277,7 +297,13 @@ impl Creator {
     }
 
     /// Begins an attempt if a quorum reports that the group does not exist.
-    fn query(&mut self, now: Instant, peers: &Peers, has_state: bool, is_due: bool) -> Option<Waiting> {
+    fn query(
+        &mut self,
+        now: Instant,
+        peers: &Peers,
+        has_state: bool,
+        is_due: bool,
+    ) -> Option<Waiting> {
         if let Some(waiting) = self.obstacle(peers) {
             return Some(waiting);
         }
@@ -359,11 +385,15 @@ impl Creator {
     fn tombstone(&self) -> Option<Tombstone> {
         let (epoch, generations) = match &self.claim {
             Claim::Member(own) => (own.epoch, [&[own.generation], &own.replaces[..]].concat()),
-            _ => self.registered().map(|(epoch, generations)| (epoch, generations.to_vec()))?,
+            _ => self
+                .registered()
+                .map(|(epoch, generations)| (epoch, generations.to_vec()))?,
         };
         // The epoch makes this tombstone the most recent one, which is never evicted.
         let after_last = self.tombstones.epoch().map_or(0, |it| it.saturating_add(1));
-        self.settings.prover.tombstone(epoch.max(after_last), generations)
+        self.settings
+            .prover
+            .tombstone(epoch.max(after_last), generations)
     }
 
     /// Returns the highest registered epoch, and the generations of the registrar that reports it.
@@ -382,7 +412,10 @@ impl Creator {
     /// Returns the first refusal of a listed registrar. One refusal stops the creation, even if a
     /// quorum would agree.
     fn obstacle(&self, peers: &Peers) -> Option<Waiting> {
-        let mut views = self.views.iter().filter(|(peer, _)| peers.listed().contains(peer));
+        let mut views = self
+            .views
+            .iter()
+            .filter(|(peer, _)| peers.listed().contains(peer));
         views.find_map(|(peer, view)| {
             Some(match view.obstacle.as_ref()? {
                 Obstacle::Registered {
@@ -406,16 +439,23 @@ impl Creator {
         }
         let unreachable = || peers.unreachable().into_iter().map(|it| it.0).collect();
         if !self.has_quorum(now, peers, peers.connected().collect()) {
-            let expected = peers.expected().filter(|it| peers.listed().len() < *it as usize);
-            return Some(expected.map_or_else(|| Waiting::Unreachable(unreachable()), Waiting::Expected));
+            let expected = peers
+                .expected()
+                .filter(|it| peers.listed().len() < *it as usize);
+            return Some(
+                expected.map_or_else(|| Waiting::Unreachable(unreachable()), Waiting::Expected),
+            );
         }
-        peers.listed().iter().find_map(|peer| match peers.status(peer)?.stage {
-            stage if stage.serves(self.settings.storage) => None,
-            Stage::Cold => Some(Waiting::ColdStart(*peer)),
-            _ => Some(Waiting::FirstSync {
-                peer: *peer,
-                unreachable: unreachable(),
-            }),
-        })
+        peers
+            .listed()
+            .iter()
+            .find_map(|peer| match peers.status(peer)?.stage {
+                stage if stage.serves(self.settings.storage) => None,
+                Stage::Cold => Some(Waiting::ColdStart(*peer)),
+                _ => Some(Waiting::FirstSync {
+                    peer: *peer,
+                    unreachable: unreachable(),
+                }),
+            })
     }
 }

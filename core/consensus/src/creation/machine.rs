@@ -95,7 +95,8 @@ impl Bootstrap {
     }
 
     fn send(&mut self, peer: PeerId, request: ToRegistrar) {
-        self.pending.push_back(Output::Request(peer, Request(request)));
+        self.pending
+            .push_back(Output::Request(peer, Request(request)));
     }
 
     fn send_statement(&mut self, peer: PeerId, group: GroupId) {
@@ -213,7 +214,10 @@ impl Bootstrap {
         self.pending.append(&mut self.registrar.outputs);
 
         let is_starting = is_active && self.is_listed() && self.registrar.stage() != Stage::Serving;
-        if is_starting || self.registrar.is_contended() || self.groups.values().any(Creator::is_busy) {
+        if is_starting
+            || self.registrar.is_contended()
+            || self.groups.values().any(Creator::is_busy)
+        {
             self.tick_at.get_or_insert(now + TICK);
         }
     }
@@ -223,7 +227,8 @@ impl Bootstrap {
         for (group, creator) in &mut self.groups {
             creator.update(now, &self.peers, &mut self.rng);
             let outputs = creator.outputs.drain(..);
-            self.pending.extend(outputs.map(|output| Output::Group(*group, output)));
+            self.pending
+                .extend(outputs.map(|output| Output::Group(*group, output)));
             if creator.sequence.is_none() {
                 self.sequence += 1;
                 creator.sequence = Some(self.sequence);
@@ -319,7 +324,11 @@ impl Machine for Bootstrap {
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let retries = self.groups.values().filter_map(|it| it.retry_at(self.now));
-        let others = [self.tick_at, self.peers.poll_timeout(), self.registrar.poll_timeout()];
+        let others = [
+            self.tick_at,
+            self.peers.poll_timeout(),
+            self.registrar.poll_timeout(),
+        ];
         let next = retries.chain(others.into_iter().flatten()).min();
         next.map(|at| (at, "bootstrap peers"))
     }

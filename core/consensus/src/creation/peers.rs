@@ -164,16 +164,20 @@ impl Peers {
     /// Returns the name of each unreachable bootstrap peer, and since when it is unreachable.
     pub(super) fn unreachable(&self) -> Vec<(String, Instant)> {
         let names = self.lookups.iter().filter(|(_, it)| it.found.is_empty());
-        let names = names.filter_map(|(hosts, it)| Some((hosts.first()?.to_string(), it.down.since)));
+        let names =
+            names.filter_map(|(hosts, it)| Some((hosts.first()?.to_string(), it.down.since)));
         let used = self.config.list.iter().flat_map(|entry| self.family(entry));
         let addresses = used.filter_map(|at| {
             let address = self.addresses.get(&at).filter(|it| it.peer.is_none())?;
             Some((at.first()?.to_string(), address.down.since))
         });
-        let peers = self.listed.iter().filter_map(|peer| match self.links.get(peer)? {
-            Link::Down(down) => Some((peer.short(), down.since)),
-            Link::Up { .. } => None,
-        });
+        let peers = self
+            .listed
+            .iter()
+            .filter_map(|peer| match self.links.get(peer)? {
+                Link::Down(down) => Some((peer.short(), down.since)),
+                Link::Up { .. } => None,
+            });
         names.chain(addresses).chain(peers).collect()
     }
 
@@ -256,7 +260,8 @@ impl Peers {
     /// Closes all links. The list keeps its last value.
     pub(super) fn stop(&mut self) {
         let links = std::mem::take(&mut self.links);
-        self.outputs.extend(links.into_keys().map(Output::Disconnect));
+        self.outputs
+            .extend(links.into_keys().map(Output::Disconnect));
         self.addresses.clear();
         self.lookups.clear();
     }
@@ -269,7 +274,8 @@ impl Peers {
         // Another node may list this one, so the local registrar always records this node's claims.
         wanted.insert(self.config.local);
         let unwanted = self.links.extract_if(.., |peer, _| !wanted.contains(peer));
-        self.outputs.extend(unwanted.map(|(peer, _)| Output::Disconnect(peer)));
+        self.outputs
+            .extend(unwanted.map(|(peer, _)| Output::Disconnect(peer)));
         for peer in wanted {
             let link = self.links.entry(peer).or_insert(Link::Down(Down::new(now)));
             if let Link::Down(down) = link
@@ -346,13 +352,15 @@ impl Peers {
         };
         let found = self.lookups.get(hosts).map_or(&[][..], |it| &it.found);
         let families = found.chunk_by(|one, other| one.is_ipv4() == other.is_ipv4());
-        let seats = |all: &[SocketAddr]| all.iter().take(ADDRESSES_MAX).map(|at| vec![*at]).collect();
+        let seats =
+            |all: &[SocketAddr]| all.iter().take(ADDRESSES_MAX).map(|at| vec![*at]).collect();
         families.map(seats).collect()
     }
 
     /// Returns the addresses of the IP family in which most nodes answer.
     fn family(&self, entry: &ListEntry) -> Vec<Vec<SocketAddr>> {
-        let answers = |all: &Vec<Vec<SocketAddr>>| all.iter().filter_map(|at| self.peer_at(at)).count();
+        let answers =
+            |all: &Vec<Vec<SocketAddr>>| all.iter().filter_map(|at| self.peer_at(at)).count();
         let families = self.families(entry).into_iter().rev();
         families.max_by_key(answers).unwrap_or_default()
     }
@@ -403,7 +411,8 @@ impl Peers {
                 }
                 wanted.insert(*peer);
                 if self.downtime(now, peer) < UNLISTED_TIMEOUT {
-                    list.entries.push(self.seats(now, &ListEntry::Peer(*peer, false)));
+                    list.entries
+                        .push(self.seats(now, &ListEntry::Peer(*peer, false)));
                 }
             }
         }
@@ -415,7 +424,11 @@ impl Peers {
         self.listed.clear();
         while let Some(peer) = queue.pop_front() {
             if self.listed.len() < LINKS_MAX && self.listed.insert(peer) {
-                queue.extend(self.status(&peer).into_iter().flat_map(|it| it.list.peers()));
+                queue.extend(
+                    self.status(&peer)
+                        .into_iter()
+                        .flat_map(|it| it.list.peers()),
+                );
             }
         }
         wanted.extend(&self.listed);
@@ -429,6 +442,9 @@ impl Peers {
         });
         let addresses = self.addresses.values().filter(|it| it.peer.is_none());
         let lookups = self.lookups.values().map(|it| it.down.retry_at);
-        links.chain(addresses.map(|it| it.down.retry_at)).chain(lookups).min()
+        links
+            .chain(addresses.map(|it| it.down.retry_at))
+            .chain(lookups)
+            .min()
     }
 }

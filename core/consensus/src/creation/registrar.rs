@@ -241,7 +241,8 @@ impl Registrar {
         // An unchanged version proves that the registrar has learned nothing since the query. The
         // absence of rows does not, because rows expire and registrars restart.
         let version = entry.version.max(self.synced_at);
-        let is_current = |it: Option<u64>| it == Some(version) || mutant!(self.config, VersionNotCompared);
+        let is_current =
+            |it: Option<u64>| it == Some(version) || mutant!(self.config, VersionNotCompared);
         watch.is_accepted = attempt.is_some_and(|it| is_current(it.version))
             && self.status.stage.serves(statement.storage)
             && entry.obstacle(peer).is_none();
@@ -375,7 +376,9 @@ impl Registrar {
         };
         let slot = self.table.get(&group).and_then(|it| it.slots.get(&peer));
         has_restarted
-            || slot.is_some_and(|it| it.row.incarnation == row.incarnation && it.row.sequence >= row.sequence)
+            || slot.is_some_and(|it| {
+                it.row.incarnation == row.incarnation && it.row.sequence >= row.sequence
+            })
     }
 
     // ---- Time ----
@@ -425,7 +428,10 @@ impl Registrar {
         // A registrar with stored state skips the first sync, so it must not acknowledge a row that
         // a crash can erase.
         let is_early = mutant!(self.config, ReplyBeforeSave);
-        let ready = disk.held.iter().take_while(|it| it.0 <= disk.saved || is_early);
+        let ready = disk
+            .held
+            .iter()
+            .take_while(|it| it.0 <= disk.saved || is_early);
         for (_, peer, reply) in disk.held.drain(..ready.count()) {
             self.outputs.push_back(Output::Reply(peer, Reply(reply)));
         }
@@ -482,8 +488,14 @@ impl Registrar {
                 watch.sent = Some(view.clone());
                 // While the disk is slow, only the latest view of each client is retained.
                 let held = &mut self.disk.held;
-                held.retain(|(_, to, it)| to != peer || !matches!(it, ToClient::View(of, _) if *of == group));
-                held.push_back((self.disk.changes, *peer, ToClient::View(group, Box::new(view))));
+                held.retain(|(_, to, it)| {
+                    to != peer || !matches!(it, ToClient::View(of, _) if *of == group)
+                });
+                held.push_back((
+                    self.disk.changes,
+                    *peer,
+                    ToClient::View(group, Box::new(view)),
+                ));
             }
         }
     }

@@ -67,9 +67,9 @@ impl Entry {
     /// Replaces the row of `peer`.
     pub(super) fn insert(&mut self, peer: PeerId, slot: Slot) {
         if let (StorageClass::Durable, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
-            let replaces = self.record.is_some_and(|old| {
-                it.epoch >= old.epoch && it.replaces.contains(&old.generation)
-            });
+            let replaces = self
+                .record
+                .is_some_and(|old| it.epoch >= old.epoch && it.replaces.contains(&old.generation));
             let (generation, epoch) = (it.generation, it.epoch);
             self.register(Record { generation, epoch }, replaces);
         }
@@ -91,7 +91,10 @@ impl Entry {
 
     fn is_deleted(&self, record: Record) -> bool {
         Some(record.epoch) < self.tombstones.epoch()
-            || self.tombstones.generations().any(|it| it == record.generation)
+            || self
+                .tombstones
+                .generations()
+                .any(|it| it == record.generation)
     }
 
     /// Removes the rows of nodes that have failed or have a successor with the same name.
@@ -99,9 +102,10 @@ impl Entry {
         if self.slots.values().all(|slot| slot.heard.is_none()) {
             return;
         }
-        let names = self.slots.iter().filter_map(|(peer, slot)| {
-            Some((*peer, slot.row.name?, slot.started?.age(now)))
-        });
+        let names = self
+            .slots
+            .iter()
+            .filter_map(|(peer, slot)| Some((*peer, slot.row.name?, slot.started?.age(now))));
         let names: Vec<_> = names.collect();
         self.slots.retain(|peer, slot| {
             let Some(silence) = slot.heard.map(|heard| heard.age(now)) else {
@@ -148,7 +152,9 @@ impl Entry {
     /// Returns the generations that prevent the confirmation of `own`.
     pub(super) fn rivals(&self, own: &Registration) -> Option<Obstacle> {
         let is_rival = |generation, epoch| {
-            generation != own.generation && epoch >= own.epoch && !own.replaces.contains(&generation)
+            generation != own.generation
+                && epoch >= own.epoch
+                && !own.replaces.contains(&generation)
         };
         // A recovered generation holds data, so it waits only for another recovery of that data.
         let is_created = own.unconfirmed == Some(Unconfirmed::Created);
@@ -156,7 +162,9 @@ impl Entry {
             let is_sibling = other.replaces.iter().any(|it| own.replaces.contains(it));
             is_rival(other.generation, other.epoch) && (is_created || is_sibling)
         });
-        let record = self.record.filter(|it| is_created && is_rival(it.generation, it.epoch));
+        let record = self
+            .record
+            .filter(|it| is_created && is_rival(it.generation, it.epoch));
         registered(record, members)
     }
 

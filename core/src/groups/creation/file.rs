@@ -38,7 +38,12 @@ pub(crate) async fn read(runtime: &dyn Runtime, disk: Option<Arc<dyn Disk>>) -> 
 
 /// Replaces the file in the background, retrying until it succeeds. The returned token is cancelled
 /// when the first attempt has ended.
-pub(super) fn save(tasks: &Tasks, disk: Arc<dyn Disk>, bytes: Bytes, creation: Creation) -> CancellationToken {
+pub(super) fn save(
+    tasks: &Tasks,
+    disk: Arc<dyn Disk>,
+    bytes: Bytes,
+    creation: Creation,
+) -> CancellationToken {
     let (ended, spawner) = (CancellationToken::new(), tasks.clone());
     let guard = ended.clone().drop_guard();
     // The node must not release its data directory while a write is in progress.

@@ -25,7 +25,11 @@ use crate::task::{Tasks, driver};
 
 pub(super) enum Event {
     Input(Input),
-    Join(GroupId, Box<GroupSettings>, mpsc::UnboundedSender<inbox::Event>),
+    Join(
+        GroupId,
+        Box<GroupSettings>,
+        mpsc::UnboundedSender<inbox::Event>,
+    ),
     Delete(GroupId, oneshot::Sender<()>),
     Opened(Box<Link<Registrations>>, Role),
     Message(LinkId, Message, OwnedSemaphorePermit),
@@ -101,7 +105,9 @@ impl Host {
     }
 
     fn is_current(&self, id: LinkId) -> bool {
-        self.links.get(&id.key).is_some_and(|link| link.number == id.number)
+        self.links
+            .get(&id.key)
+            .is_some_and(|link| link.number == id.number)
     }
 
     fn send(&mut self, key: (PeerId, Role), message: Message) {
@@ -115,7 +121,11 @@ impl Host {
 
     fn connect(&mut self, peer: PeerId) {
         let addresses = self.connections.addresses();
-        let listed = self.list.iter().filter_map(BootstrapPeer::peer).find(|it| it.id == peer);
+        let listed = self
+            .list
+            .iter()
+            .filter_map(BootstrapPeer::peer)
+            .find(|it| it.id == peer);
         if let Some(listed) = listed.filter(|_| addresses.addresses(peer).is_empty()) {
             addresses.learn(&listed);
         }
@@ -134,7 +144,10 @@ impl Host {
     }
 
     fn identify(&self, addresses: Vec<SocketAddr>) {
-        let listed = self.list.iter().find(|it| it.id.is_none() && it.addresses == addresses);
+        let listed = self
+            .list
+            .iter()
+            .find(|it| it.id.is_none() && it.addresses == addresses);
         let is_resolved = listed.is_none();
         let at = listed.cloned().unwrap_or_else(|| BootstrapPeer {
             id: None,
@@ -174,7 +187,9 @@ impl Host {
         self.is_shut_down = true;
         let links = std::mem::take(&mut self.links).into_iter();
         let clients = links.filter(|((_, role), _)| *role == Role::Client);
-        let ends = clients.map(|(_, link)| link.closed).chain(self.saved.take());
+        let ends = clients
+            .map(|(_, link)| link.closed)
+            .chain(self.saved.take());
         let ends: Vec<CancellationToken> = ends.collect();
         self.tasks.spawn("end of group creation", async move {
             for end in ends {
@@ -217,11 +232,17 @@ impl driver::Host for Host {
                 Some(Input::Group(group, GroupInput::Delete))
             }
             Event::Opened(link, role) => self.opened(*link, role),
-            Event::Message(id, message, _permit) if self.is_current(id) => match (id.key, message) {
-                ((peer, Role::Client), Message::Reply(reply)) => Some(Input::Reply(peer, reply)),
-                ((peer, Role::Registrar), Message::Request(it)) => Some(Input::Request(peer, it)),
-                (key, _) => self.links.remove(&key).map(|_| closed(key)),
-            },
+            Event::Message(id, message, _permit) if self.is_current(id) => {
+                match (id.key, message) {
+                    ((peer, Role::Client), Message::Reply(reply)) => {
+                        Some(Input::Reply(peer, reply))
+                    }
+                    ((peer, Role::Registrar), Message::Request(it)) => {
+                        Some(Input::Request(peer, it))
+                    }
+                    (key, _) => self.links.remove(&key).map(|_| closed(key)),
+                }
+            }
             Event::Closed(id) if self.is_current(id) => {
                 self.links.remove(&id.key).map(|_| closed(id.key))
             }
@@ -257,7 +278,7 @@ impl driver::Host for Host {
             Output::Save(stored) => {
                 if let Some(disk) = self.disk.clone() {
                     let (bytes, creation) = (file::encode(&stored), self.creation.clone());
- self.saved = Some(file::save(&self.tasks, disk, bytes, creation));
+                    self.saved = Some(file::save(&self.tasks, disk, bytes, creation));
                 }
             }
             Output::Group(group, output) => self.notify(group, output),

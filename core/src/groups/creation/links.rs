@@ -64,7 +64,12 @@ pub(super) async fn accept(mut listener: Listener<Registrations>, creation: Crea
     }
 }
 
-pub(super) fn spawn(tasks: &Tasks, link: Link<Registrations>, id: LinkId, creation: Creation) -> OpenLink {
+pub(super) fn spawn(
+    tasks: &Tasks,
+    link: Link<Registrations>,
+    id: LinkId,
+    creation: Creation,
+) -> OpenLink {
     let (queue, queued) = mpsc::channel(UNSENT_MAX);
     let (closing, closed) = (CancellationToken::new(), CancellationToken::new());
     let connection = link.lease().connection().clone();

@@ -105,9 +105,25 @@ impl Creation {
             unreachable: Unreachable::default(),
         };
         let is_unlisted = setup.list.is_empty();
-        unlisted::start(tasks, discovery, setup.nearby, is_unlisted, creation.clone());
-        tasks.spawn("accept registrations", links::accept(setup.listener, creation.clone()));
-        let host = Host::new(tasks, connections, discovery, setup.list, setup.disk, creation.clone());
+        unlisted::start(
+            tasks,
+            discovery,
+            setup.nearby,
+            is_unlisted,
+            creation.clone(),
+        );
+        tasks.spawn(
+            "accept registrations",
+            links::accept(setup.listener, creation.clone()),
+        );
+        let host = Host::new(
+            tasks,
+            connections,
+            discovery,
+            setup.list,
+            setup.disk,
+            creation.clone(),
+        );
         let driver = tasks.clone();
         tasks.spawn("group creation", async move {
             drive(&driver, machine, host, queue).await;

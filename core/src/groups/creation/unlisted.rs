@@ -34,7 +34,9 @@ pub(super) fn start(
     if is_unlisted {
         advertise(tasks, discovery, true);
     }
-    let search = nearby.as_ref().map_or(Duration::ZERO, |it| 2 * it.sees_within());
+    let search = nearby
+        .as_ref()
+        .map_or(Duration::ZERO, |it| 2 * it.sees_within());
     if let Some(mut nearby) = nearby {
         let discovery = discovery.clone();
         tasks.spawn("search for nodes", async move {
@@ -46,7 +48,9 @@ pub(super) fn start(
     let (discovery, runtime) = (discovery.clone(), tasks.runtime().clone());
     tasks.spawn("rank nodes without a list", async move {
         if !search.is_zero() {
-            runtime.sleep_until(runtime.now() + search, "search for nodes").await;
+            runtime
+                .sleep_until(runtime.now() + search, "search for nodes")
+                .await;
         }
         rank(&discovery, &creation).await;
     });
@@ -83,7 +87,12 @@ async fn rank(discovery: &Discovery, creation: &Creation) {
     let mut watch = discovery.catalog_watch();
     let (mut before, mut ranked) = (Catalog::default(), BTreeSet::new());
     let (mut reported, mut is_synced) = (Vec::new(), false);
-    let marked = |entry: &PeerEntry| entry.extensions().contains_key(&EXTENSION).then(|| age(entry));
+    let marked = |entry: &PeerEntry| {
+        entry
+            .extensions()
+            .contains_key(&EXTENSION)
+            .then(|| age(entry))
+    };
     loop {
         let catalog = watch.current();
         for peer in catalog.touched_since(&before) {
@@ -97,7 +106,9 @@ async fn rank(discovery: &Discovery, creation: &Creation) {
             creation.input(Input::CatalogSynced);
         }
         before = catalog;
-        let others = ranked.iter().filter(|(_, peer)| *peer != discovery.local_id());
+        let others = ranked
+            .iter()
+            .filter(|(_, peer)| *peer != discovery.local_id());
         let mut oldest: BTreeSet<_> = others.take(CANDIDATES_MAX).copied().collect();
         oldest.insert(age(&discovery.me()));
         let oldest: Vec<PeerId> = oldest.into_iter().map(|(_, peer)| peer).collect();

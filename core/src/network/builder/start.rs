@@ -134,7 +134,8 @@ impl NetworkBuilder {
             wait: self.bootstrap_wait,
             expect: self.bootstrap_expect,
             may_have_been_listed: !state.is_key_new || is_listed_by_address,
-            is_loopback: !self.addresses.is_empty() && self.addresses.iter().all(|it| it.ip().is_loopback()),
+            is_loopback: !self.addresses.is_empty()
+                && self.addresses.iter().all(|it| it.ip().is_loopback()),
             listener: listeners.registrations,
             nearby,
             disk: state.disk.clone(),

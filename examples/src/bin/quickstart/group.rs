@@ -8,7 +8,7 @@ use smalti::groups::{ApplyContext, Group, GroupKey, Serialized, StateMachine};
 use smalti::{Strong, UniqueId, unique_id};
 
 use crate::Result;
-use crate::node::{Node, consensus};
+use crate::node::Node;
 
 /// The number of increments that each member submits before the crash.
 const INCREMENTS: u64 = 100;
@@ -104,7 +104,6 @@ async fn join(node: Node) -> Result<Member> {
         .with_key(GroupKey::from_bytes([42; 32]))
         .with_name("counter")
         .with_state_machine(Counter::default())
-        .with_consensus_config(consensus())
         .join()
         .await?;
     Ok((node, group))

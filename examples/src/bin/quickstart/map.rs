@@ -8,7 +8,7 @@ use smalti::discovery::PeerAddr;
 use smalti::{Network, StoreId, unique_id};
 
 use crate::Result;
-use crate::node::{Node, consensus};
+use crate::node::Node;
 
 type Prices = Map<String, u64>;
 
@@ -22,7 +22,7 @@ pub(crate) async fn run(nodes: &[Network], bootstrap: &PeerAddr) -> Result<()> {
     println!("   Starting nodes 9-11 as writers of a `Map<String, u64>`. Nodes 1-5 are readers.");
     let started = Instant::now();
     let writing = try_join_all((9..=11).map(|number| Node::start(number, bootstrap))).await?;
-    let config = CollectionConfig::default().with_consensus_config(consensus());
+    let config = CollectionConfig::default();
     let writers = writing
         .iter()
         .map(|node| Prices::online_writer_with_config(&node.network, ID, config.clone()));

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use smalti::discovery::PeerAddr;
-use smalti::groups::ConsensusConfig;
 use smalti::{Network, NetworkBuilder};
 use tokio::runtime::Runtime;
 
@@ -15,15 +14,6 @@ pub(crate) fn builder() -> NetworkBuilder {
         // Without local discovery, two quickstarts on one machine do not join each other.
         .no_auto_bootstrap()
         .with_addresses([([127, 0, 0, 1], 0).into()])
-}
-
-/// Returns the Raft configuration. Heartbeats and election timeouts have their default values.
-pub(crate) fn consensus() -> ConsensusConfig {
-    ConsensusConfig {
-        // By default, nodes search for an existing group for 3 s before they create a new group.
-        bootstrap_delay: Duration::from_millis(300),
-        ..ConsensusConfig::default()
-    }
 }
 
 /// A node that runs on a dedicated tokio runtime, so that all its tasks can be stopped together.

@@ -130,11 +130,11 @@ async fn an_inspection_says_for_whom_a_group_waits() {
     let known = Node::start(&["-n", "waiting", LISTEN[0], LISTEN[1]]);
     // The first bootstrap peer decides who creates a group, and nobody has its address.
     let absent = SecretKey::from("absent").peer_id();
-    let decider = PeerAddr::new(absent, ["127.0.0.1:9".parse().unwrap()]);
+    let unreachable = PeerAddr::new(absent, ["127.0.0.1:9".parse().unwrap()]);
     let waits = Network::builder("waiting")
         .no_auto_bootstrap()
         .with_addresses(["127.0.0.1:0".parse().unwrap()])
-        .with_bootstrap([decider, known.address()])
+        .with_bootstrap([unreachable, known.address()])
         .build()
         .await
         .unwrap();

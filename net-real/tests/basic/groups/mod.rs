@@ -68,7 +68,6 @@ fn quick() -> ConsensusConfig {
         heartbeat_jitter: Duration::from_millis(20),
         election_timeout: Duration::from_millis(400),
         election_timeout_jitter: Duration::from_millis(200),
-        bootstrap_delay: Duration::from_millis(300),
         ..ConsensusConfig::default()
     }
 }

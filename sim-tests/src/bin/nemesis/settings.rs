@@ -31,7 +31,6 @@ const ALL: &[Change] = changes! {
         max_missed_heartbeats = 14,
         election_timeout = millis(1_500),
         election_timeout_jitter = millis(700),
-        bootstrap_delay = millis(2_000),
         forward_timeout = millis(1_500),
         query_timeout = millis(3_000),
         fetch_batch_size = 500,
