@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use rand_chacha::ChaCha8Rng;
 use smalti_core::NetworkBuilder;
-use smalti_core::discovery::PeerAddr;
 use smalti_core::groups::{ConsensusConfig, Storage, WriteKey};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::{Streams, below, between, chance};
@@ -177,16 +176,15 @@ impl Scenario for Chaos {
             .faults(draw.plan.clone())
             .faults_until(TROUBLE)
             .duration(TROUBLE + CALMS_DOWN + SETTLES_WITHIN * 2);
-        // Those at the other side find each other without the first host of all.
-        let mut other_side: Option<PeerAddr> = None;
+        // Without a bootstrap list, each side of the partition creates its own generation.
+        if draw.apart.is_some() {
+            simulation = simulation.without_bootstrap();
+        }
         for host in 0..draw.hosts {
-            let (world, parts, bootstrap) = (world.clone(), parts.clone(), other_side.clone());
-            let configure = move |builder: NetworkBuilder| {
-                let builder = builder.with_bootstrap(bootstrap.clone());
-                match storage {
-                    Storage::Durable => builder.with_data_dir("data"),
-                    Storage::InMemory => builder,
-                }
+            let (world, parts) = (world.clone(), parts.clone());
+            let configure = move |builder: NetworkBuilder| match storage {
+                Storage::Durable => builder.with_data_dir("data"),
+                Storage::InMemory => builder,
             };
             let name = name(host);
             simulation = simulation.service_with(&name, configure, move |network| {
@@ -199,10 +197,6 @@ impl Scenario for Chaos {
                     Ok(())
                 }
             });
-            if draw.apart.is_some_and(|(first, _)| first == host) {
-                let address = simulation.address(&name);
-                other_side = Some(PeerAddr::new(simulation.peer_id(&name), address));
-            }
         }
         let (noted, hosts, apart, working) =
             (findings.clone(), draw.hosts, draw.apart, world.clone());

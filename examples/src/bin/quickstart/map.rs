@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use futures_util::future::try_join_all;
-use smalti::collections::{CollectionConfig, Map};
+use smalti::collections::Map;
 use smalti::discovery::PeerAddr;
 use smalti::{Network, StoreId, unique_id};
 
@@ -22,10 +22,9 @@ pub(crate) async fn run(nodes: &[Network], bootstrap: &PeerAddr) -> Result<()> {
     println!("   Starting nodes 9-11 as writers of a `Map<String, u64>`. Nodes 1-5 are readers.");
     let started = Instant::now();
     let writing = try_join_all((9..=11).map(|number| Node::start(number, bootstrap))).await?;
-    let config = CollectionConfig::default();
     let writers = writing
         .iter()
-        .map(|node| Prices::online_writer_with_config(&node.network, ID, config.clone()));
+        .map(|node| Prices::online_writer(&node.network, ID));
     let writers = try_join_all(writers).await?;
     let readers = nodes.iter().map(|node| Prices::online_reader(node, ID));
     let readers = try_join_all(readers).await?;
