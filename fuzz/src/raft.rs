@@ -11,9 +11,9 @@ mod hostile;
 
 use group::{Group, Setup};
 use smalti_base::time::Duration;
-use smalti_consensus::testing::{Packet, Rules, without_decider};
+use smalti_consensus::testing::{Packet, Rules};
 use smalti_consensus::{
-    Config, CreationRule, Input, LeadershipPreference, StorageClass, Surroundings,
+    Config, Input, LeadershipPreference, StorageClass,
 };
 
 use crate::Seed;
@@ -58,7 +58,7 @@ pub fn run(input: &[u8]) {
 fn setup(script: &mut Script<'_>) -> Setup {
     let is_honest = script.below(2) == 0;
     let nodes = 1 + script.below(NODES_MAX);
-    let (flags, expected) = (script.byte(), script.byte());
+    let (flags, probed) = (script.byte(), script.byte());
     let max_voters = 1 + u32::from(script.byte() % 5);
     let config = Config {
         storage: if flags & 1 == 0 {
@@ -66,17 +66,12 @@ fn setup(script: &mut Script<'_>) -> Setup {
         } else {
             StorageClass::Durable
         },
-        creation: if flags & 2 == 0 {
-            CreationRule::MayLoseWrites
-        } else {
-            CreationRule::Expect(1 + u32::from(expected) % max_voters)
-        },
         max_voters,
         snapshot_interval: 1 + script.below(16) as u64,
         log_window: script.below(8) as u64,
         sessions_max: [4_096, 1, 2, 5][usize::from(flags >> 2 & 3)],
         session_bytes_max: [1 << 20, 0, 40, 80][usize::from(flags >> 4 & 3)],
-        ..without_decider()
+        ..Config::default()
     };
     config.validate().expect("it is made of what makes sense");
     let preferences = script.byte();
@@ -87,6 +82,7 @@ fn setup(script: &mut Script<'_>) -> Setup {
     };
     Setup {
         config,
+        probed,
         preferences: (0..nodes).map(preference).collect(),
         rules: Rules {
             is_honest,
@@ -117,7 +113,7 @@ mod acts {
     pub(super) const GIVE_UP: u8 = 16;
     pub(super) const TRANSFER: u8 = 17;
     pub(super) const LEAVE: u8 = 18;
-    pub(super) const SURROUND: u8 = 19;
+    pub(super) const CREATE_OR_STOP: u8 = 19;
     pub(super) const EXECUTE_MANY: u8 = 20;
     pub(super) const LIE: u8 = 21;
     pub(super) const MUTATE: u8 = 22;
@@ -207,12 +203,14 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
         acts::GIVE_UP => group.give_up(node, script.below(8)),
         acts::TRANSFER => group.cluster.input(node, Input::TransferLeadership),
         acts::LEAVE => group.cluster.input(node, Input::Leave),
-        acts::SURROUND => {
-            let surroundings = Surroundings {
-                is_created: script.below(2) == 0,
-                incomplete: script.below(2) == 0,
-            };
-            group.cluster.input(node, Input::Surroundings(surroundings));
+        acts::CREATE_OR_STOP => {
+            let (creates, wait) = (script.below(2) == 0, WAITS[script.below(WAITS.len())]);
+            if creates {
+                group.cluster.create(node);
+            } else {
+                let deadline = group.cluster.now + wait;
+                group.cluster.input(node, Input::ShutDownBy(deadline));
+            }
         }
         hostile => lie(group, hostile, node, script),
     }

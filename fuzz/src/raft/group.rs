@@ -22,6 +22,8 @@ const TIMEOUTS_MAX: usize = 8;
 /// How a group is run.
 pub(super) struct Setup {
     pub(super) config: Config,
+    /// A bit for each node that performs the readiness check.
+    pub(super) probed: u8,
     pub(super) preferences: Vec<LeadershipPreference>,
     pub(super) rules: Rules,
 }
@@ -76,7 +78,9 @@ impl Group {
     /// Starts all nodes and bonds them with each other.
     pub(super) fn new(setup: Setup) -> Self {
         let count = setup.preferences.len();
-        let expected = Expected::new(&setup.config, count, setup.rules.is_canonical);
+        let expected = Expected {
+is_canonical: setup.rules.is_canonical,
+};
         let members = match setup.rules.is_honest {
             true => Members::Compatible,
             false => Members::Byzantine,
@@ -117,6 +121,7 @@ impl Group {
         let (config, state) = (self.setup.config.clone(), Registers::new(self.setup.rules));
         let mut boot = Boot::new(GroupId::from("fuzz"), peer(node), config, state, rng);
         boot.identity.preference = self.setup.preferences[node];
+        boot.checks_readiness = self.setup.probed >> node & 1 == 1;
         let started = self.cluster.start(boot);
         started.expect("a node can start from its own disk");
     }

@@ -3,15 +3,15 @@
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId, Incarnation};
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Batch, Certificate, Commands, CommandsBuilder,
-    Configuration, CreationRule, Entry, Envelope, Generation, Genesis, Hello, Index, Inquiry, Kept,
+    Append, AppendOutcome, AppendReply, Batch, Certificate, Genesis, Commands, CommandsBuilder,
+    Configuration, Entry, Envelope, Generation, Hello, Index, Inquiry, Intent, Kept,
     LeadershipPreference, Manifest, Member, Merge, Message, Offer, Owner, Part, Payload, Position,
     RecoveryPromise, Relay, Remains, Rules, Run, Runs, Seal, Sequence, SessionId, Status,
-    StorageClass, Term, Terms, Vote, VoteRequest, Weight,
+    StorageClass, Term, Terms, Vote, VoteRequest, VoterChange, Weight,
 };
 
 use super::group::Group;
@@ -213,10 +213,24 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         (0..count).map(|_| self.member()).collect()
     }
 
+    fn change(&mut self) -> VoterChange {
+        if self.chance(2) {
+            return VoterChange::default();
+        }
+        let [incoming, outgoing, demoted] = [(); 3].map(|()| [self.member()].into());
+        VoterChange { incoming, outgoing, demoted }
+    }
+
+    fn intent(&mut self) -> Intent {
+        use Intent::{Leaving, Running, Starting, Stopping};
+        [Running, Running, Starting, Stopping, Leaving][self.script.below(5)]
+    }
+
     fn configuration(&mut self) -> Configuration {
         let voters = self.members().into_iter().collect();
         let mut configuration = Configuration {
             voters,
+            change: self.change(),
             ..Configuration::default()
         };
         if self.chance(2) {
@@ -253,7 +267,6 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             } else {
                 StorageClass::Durable
             },
-            creation: CreationRule::Expect(self.number(1) as u32),
             knows: self.script.byte().into(),
             uses: self.script.byte().into(),
             ..terms
@@ -265,17 +278,13 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             peer: peer(self.from),
             ..self.member()
         };
-        let mut voters = self.members();
-        if !self.chance(4) {
-            voters.extend([creator, self.status.me]);
-        }
         Genesis {
             rules: self.rules(),
             group: GroupId::from("fuzz"),
             nonce: [self.script.byte(); 32],
             creator,
-            voters,
-            expected: self.number(2) as u32,
+            epoch: self.number(2) as u32,
+            created_at: WallTime::from_micros(self.number(2)),
             parent: None,
         }
     }
@@ -329,6 +338,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 },
             }),
             3..=5 => Payload::Commands(self.batch()),
+            6 if self.chance(2) => Payload::Confirmed,
             6 => Payload::SnapshotPoint,
             11 => Payload::Rules(self.rules()),
             7 | 8 => Payload::Sealed {
@@ -376,13 +386,13 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 },
                 _ => LeadershipPreference::Normal,
             },
+            intent: self.intent(),
             ping: self.number(2),
             pong: self.number(2),
             awaits_answer: self.chance(2),
             runs: Runs::NONE.then(self.number(4)),
             recovered: self.index(),
             leader: self.chance(2).then(|| self.member().peer),
-            left: match self.script.below(4) {
                 0 => self.status.generation,
                 1 => Some(self.generation()),
                 _ => None,
@@ -447,6 +457,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 commit: self.position(),
                 has_floor: self.chance(2),
                 voters: self.members(),
+                change: self.change(),
                 named: self.members(),
                 is_observer: self.chance(4),
             }),
@@ -638,12 +649,8 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 Message::Manifest((!self.chance(8)).then(|| Box::new(manifest)))
             }
             Message::FetchChunk { position, number } => self.chunk(*position, *number),
-            Message::Invite { round, .. } => Message::Promise { round: *round },
-            Message::Leave => Message::Released,
-            Message::Farewell => Message::Leave,
             Message::AskToStop | Message::MayStop => Message::MayStop,
             Message::Sleep { .. } => self.sleep(),
-            Message::Promise { .. } => Message::Creation(Box::new(self.genesis())),
             Message::Hello(hello) => Message::Hello(Box::new(Hello {
                 pong: hello.ping,
                 ..self.hello()
@@ -655,12 +662,12 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             | Message::TimeoutNow { .. }
             | Message::NotLeader { .. }
             | Message::ReadIndexReply { .. }
-            | Message::Released
+            | Message::Cleared(_)
+| Message::Farewell
             | Message::Fetched { .. }
             | Message::Gone { .. }
             | Message::Manifest(_)
             | Message::Chunk { .. }
-            | Message::Creation(_)
             | Message::Merge(Merge::Weight { .. }) => return None,
             Message::Merge(Merge::Ask { round }) => Message::Merge(Merge::Weight {
                 round: *round,
@@ -721,7 +728,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
 
     fn message(&mut self) -> Message {
         match self.script.below(32) {
-            0 => Message::Hello(Box::new(self.hello())),
+            0 | 15 | 21 | 22 => Message::Hello(Box::new(self.hello())),
             1 => Message::PreVote(self.vote_request()),
             2 => Message::RequestVote(self.vote_request()),
             3 => {
@@ -746,7 +753,6 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 id: self.number(1),
                 index: self.index(),
             },
-            15 => Message::Leave,
             16 => Message::Fetch {
                 first: self.index(),
                 last: self.index(),
@@ -761,14 +767,9 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 position: self.position(),
                 number: self.number(1) as u32,
             },
-            21 => Message::Invite {
-                round: self.number(1),
-                voters: self.members(),
-            },
-            22 => Message::Creation(Box::new(self.genesis())),
             23 => Message::Merge(self.merge()),
             24 => Message::Recovery(Box::new(self.inquiry())),
-            25 => Message::Released,
+            25 => Message::Cleared(self.intent()),
             27 => Message::Farewell,
             28 => Message::AskToStop,
             29 => Message::MayStop,

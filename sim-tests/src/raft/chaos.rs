@@ -228,6 +228,9 @@ fn trouble(world: &mut Group, plan: &Plan, schedule: &FaultSchedule, end: SimTim
     for (at, node) in &plan.leaves {
         ctx.schedule(*at, Scheduled::Leave(*node));
     }
+    for (at, node) in &plan.shutdowns {
+        ctx.schedule(*at, Scheduled::ShutDown(*node));
+    }
     if let Some(rollbacks) = &plan.rollbacks {
         rollbacks.begin(ctx);
     }

@@ -1,19 +1,20 @@
 //! What surrounds the machines of a group: bonds, disks, discovery, applications, and eyes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::GroupId;
+use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_consensus::group::Reply;
 use smalti_consensus::testing::{
     Boot, Disk, Expected, Harness, Members, Node, Registers, Rules, Seen,
 };
 use smalti_consensus::{
-    Config, Discarded, Envelope, Event, Generation, Input, LeadershipPreference, Member, Message,
-    Outcome, Output, Relay, StopReason, StorageError, Surroundings, Vote,
+    Config, Creation, Discarded, Envelope, Event, Generation, Index, Input, LeadershipPreference, Member, Message,
+    Outcome, Output, Relay, StopReason, StorageError, Vote,
 };
 use smalti_sim::bare::{Context, Environment, World};
 use smalti_sim::faults::Fault;
@@ -50,6 +51,8 @@ pub(super) enum Scheduled {
     Client(NodeIndex),
     /// The node leaves the group.
     Leave(NodeIndex),
+    /// The node receives SIGTERM. It stays down until it is crashed and restarted.
+    ShutDown(NodeIndex),
     /// An operator has the group go on from what is left.
     Order(NodeIndex),
     /// A copy of the node's store is made.
@@ -62,6 +65,11 @@ pub(super) enum Scheduled {
 
 /// How often bonds and discovery are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// Returns how long a node waits for other nodes before it creates the group.
+pub(super) fn creation_delay(config: &Config) -> Duration {
+    config.election_timeout * 3 / 2
+}
 
 /// What all of a run is made with.
 #[derive(Clone, Debug)]
@@ -97,7 +105,10 @@ pub(super) struct Cluster {
     pub(super) harness: Harness,
     pub(super) successors: Successors,
     pub(super) coverage: Coverage,
-    surroundings: Vec<Surroundings>,
+    /// The time since which each node has been allowed to create the group.
+    candidates: BTreeMap<NodeIndex, SimTime>,
+    /// The nodes that have received SIGTERM since their last start.
+    pub(super) stopping: BTreeSet<NodeIndex>,
     /// The members that have given a word on a recovery, and which.
     pub(super) words: Words,
     pub(super) stores: Stores,
@@ -110,7 +121,9 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn new(streams: &Streams, setup: Setup) -> Self {
         let nodes = setup.nodes;
-        let expected = Expected::new(&setup.config, nodes as usize, setup.is_canonical);
+        let expected = Expected {
+is_canonical: setup.is_canonical,
+};
         let mut harness = Harness::new(expected, Members::Compatible);
         for node in (0..nodes).map(NodeIndex) {
             harness.add(peers::peer(node));
@@ -131,7 +144,8 @@ impl Cluster {
             harness,
             successors: Successors::default(),
             coverage: Coverage::default(),
-            surroundings: vec![Surroundings::default(); nodes as usize],
+            candidates: BTreeMap::new(),
+ stopping: BTreeSet::new(),
             words: Words::default(),
             stores: Stores::default(),
             formers_rng: streams.stream("formers"),
@@ -213,14 +227,9 @@ impl Cluster {
     fn look(&mut self, ctx: &mut Ctx) {
         self.look_at_bonds(ctx);
         for node in (0..self.setup.nodes).map(NodeIndex) {
-            if !ctx.is_up(node) {
-                continue;
-            }
-            let around = self.around(node, ctx);
-            if around != self.surroundings[node.0 as usize] {
-                self.surroundings[node.0 as usize] = around;
-                ctx.deliver(node, Input::Surroundings(around));
-            }
+            if ctx.is_up(node) {
+ self.answer_claim(node, ctx);
+ }
         }
     }
 
@@ -239,22 +248,31 @@ impl Cluster {
         self.network.look(want, ctx);
     }
 
-    /// What discovery tells `node`.
-    fn around(&self, node: NodeIndex, ctx: &mut Ctx) -> Surroundings {
-        let mut around = Surroundings::default();
-        for other in (0..self.setup.nodes).map(NodeIndex) {
-            if other == node || !ctx.is_up(other) {
-                continue;
-            }
-            let is_cut = ctx.faults().is_cut(other, node);
-            let host = self.node(other);
-            if host.seen.generation.is_some() && !host.has_left() {
-                around.is_created |= !is_cut || self.setup.told_of_creation;
-            } else {
-                around.incomplete |= !self.network.is_bonded(node, other);
+    /// Stands in for the bootstrap quorum, but lets both sides of a partition create the group.
+    fn answer_claim(&mut self, node: NodeIndex, ctx: &mut Ctx) {
+        if let Some(generation) = self.node(node).unconfirmed() {
+            ctx.deliver(node, Input::Confirm(generation));
+        }
+        let mut may_create = self.harness.is_first_candidate(&peers::peer(node));
+        let mut delay = creation_delay(self.config());
+        for other in self.live(ctx).into_iter().filter(|other| *other != node) {
+            if self.node(other).seen.last.index > Index::ZERO {
+                may_create &= ctx.faults().is_cut(other, node) && !self.setup.told_of_creation;
+            } else if !self.network.is_bonded(node, other) {
+                delay = creation_delay(self.config()) * 3;
             }
         }
-        around
+        if !may_create {
+            self.candidates.remove(&node);
+        } else if ctx.now() >= *self.candidates.entry(node).or_insert(ctx.now()) + delay {
+            let micros = ctx.now().since(SimTime::ZERO).as_micros() as u64;
+            let creation = Creation {
+                time: WallTime::from_micros(micros),
+                ..Creation::default()
+            };
+            self.candidates.remove(&node);
+            ctx.deliver(node, Input::Create(creation));
+        }
     }
 
     /// A message has arrived, for a member or for one that was.
@@ -377,7 +395,12 @@ impl Cluster {
                     self.coverage.reach(rare::ROLLED_BACK_COUNTED);
                 }
             }
-            Event::Voting(false) => self.coverage.reach(rare::DEMOTED),
+            Event::Voting(false) => {
+                self.coverage.reach(rare::DEMOTED);
+                if self.stopping.contains(&node) {
+                    self.coverage.reach(rare::VOTE_TRANSFERRED);
+                }
+            }
             Event::LeftGeneration(_) => self.coverage.reach(rare::LEFT_GENERATION),
             Event::Discarded(given_up) => self.discarded(given_up),
             Event::Stalled(_) => self.coverage.reach(rare::STALLED),
@@ -424,7 +447,8 @@ impl Cluster {
         if watches.any(|watch| watch.fetches_from == Some(node)) {
             self.coverage.reach(rare::SOURCE_LOST);
         }
-        self.surroundings[number] = Surroundings::default();
+        self.candidates.remove(&node);
+        self.stopping.remove(&node);
         self.network.forget(node);
         self.clients.crashed(node);
     }
@@ -515,6 +539,13 @@ impl Environment<Driven> for Cluster {
             Scheduled::Leave(node) => {
                 if ctx.is_up(node) {
                     submit(node, Input::Leave, &mut self.harness, ctx);
+                }
+            }
+            Scheduled::ShutDown(node) => {
+                if ctx.is_up(node) {
+                    let deadline = ctx.monotonic(node) + self.config().election_timeout * 4;
+                    self.stopping.insert(node);
+                    submit(node, Input::ShutDownBy(deadline), &mut self.harness, ctx);
                 }
             }
             Scheduled::Order(node) => {

@@ -3,7 +3,7 @@
 use std::hash::{Hash, Hasher};
 
 use smalti_consensus::{
-    AppendOutcome, Batch, Commands, Configuration, Entry, Envelope, Input, Kept, Manifest, Merge,
+    AppendOutcome, Batch, Commands, Entry, Envelope, Input, Kept, Manifest, Merge,
     Message, Payload, Vote, VoteRequest,
 };
 use smalti_sim::trace::{TraceHasher, digest};
@@ -16,7 +16,7 @@ pub(super) fn of_input(input: &Input) -> u64 {
         Input::Message(peer, envelope) => digest(&(3u8, peer, of_envelope(envelope))),
         Input::Persisted(write) => digest(&(4u8, write.0)),
         Input::PersistFailed(_) => digest(&5u8),
-        Input::Surroundings(around) => digest(&(6u8, around.is_created, around.incomplete)),
+        Input::Create(creation) => digest(&(6u8, creation.time.as_micros())),
         Input::Execute(call, command) => digest(&(7u8, call.0, &command[..])),
         Input::ExecuteMany(first, all) => {
             let mut hasher = TraceHasher::new();
@@ -30,8 +30,8 @@ pub(super) fn of_input(input: &Input) -> u64 {
         Input::Leave => digest(&11u8),
         Input::Recover => digest(&12u8),
         Input::BondedReader(peer) => digest(&(14u8, peer)),
-        // Its members have no decider.
-        Input::Decided(_) => digest(&15u8),
+        Input::Confirm(generation) => digest(&(15u8, generation)),
+        Input::Deleted(generations) => digest(&(23u8, generations)),
         Input::Depart => digest(&16u8),
         Input::AskToStop => digest(&17u8),
         Input::Remove(peer) => digest(&(18u8, peer)),
@@ -57,7 +57,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
     std::mem::discriminant(message).hash(to);
     match message {
         Message::Hello(hello) => {
-            (hello.ping, hello.pong, hello.recovered).hash(to);
+            (hello.ping, hello.pong, hello.recovered, hello.intent).hash(to);
             (hello.leader, hello.commit, hello.sealed).hash(to);
         }
         Message::Schema(described) => {
@@ -98,9 +98,8 @@ fn message(message: &Message, to: &mut TraceHasher) {
         } => (term, round, patience).hash(to),
         Message::Forward { batches } => batches.iter().for_each(|batch| self::batch(batch, to)),
         Message::OpenSession { run } => run.hash(to),
-        Message::Leave
-        | Message::Released
-        | Message::Farewell
+        Message::Cleared(intent) => intent.hash(to),
+        Message::Farewell
         | Message::AskToStop
         | Message::MayStop
         | Message::FetchManifest => {}
@@ -132,9 +131,6 @@ fn message(message: &Message, to: &mut TraceHasher) {
             number,
             bytes,
         } => (position, number, bytes).hash(to),
-        Message::Invite { round, voters } => (round, voters).hash(to),
-        Message::Promise { round } => round.hash(to),
-        Message::Creation(genesis) => (genesis.nonce, genesis.creator, &genesis.voters).hash(to),
         Message::FetchState { above } => above.hash(to),
         Message::Merge(Merge::Ask { round }) => round.hash(to),
         Message::Merge(Merge::Weight { round, weight }) => (round, weight).hash(to),
@@ -196,23 +192,15 @@ fn commands(commands: &Commands, to: &mut TraceHasher) {
     }
 }
 
-fn configuration(configuration: &Configuration, to: &mut TraceHasher) {
-    configuration.voters.hash(to);
-    configuration.demotions.hash(to);
-}
-
 fn payload(payload: &Payload, to: &mut TraceHasher) {
     std::mem::discriminant(payload).hash(to);
     match payload {
-        Payload::Genesis(genesis) => {
-            (genesis.nonce, genesis.creator, &genesis.voters).hash(to);
-            (genesis.expected, genesis.parent, genesis.rules).hash(to);
-        }
-        Payload::Blank | Payload::SnapshotPoint => {}
+        Payload::Genesis(genesis) => genesis.hash(to),
+        Payload::Blank | Payload::Confirmed | Payload::SnapshotPoint => {}
         Payload::Rules(rules) => rules.hash(to),
         Payload::Sealed { target } => target.hash(to),
         Payload::Reopened { seal } => seal.hash(to),
-        Payload::Configuration(configuration) => self::configuration(configuration, to),
+        Payload::Configuration(configuration) => configuration.hash(to),
         Payload::Open(owner) => owner.hash(to),
         Payload::Commands(batch) => self::batch(batch, to),
     }

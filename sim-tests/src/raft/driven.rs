@@ -52,8 +52,8 @@ pub(super) struct Letter {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Said {
     Hello,
-    /// Something between candidates for a creation, or between two generations.
-    Creation,
+    /// A message that is processed in any generation.
+    Generations,
     /// Something of a snapshot.
     Snapshot,
     /// A vote was granted.
@@ -138,12 +138,9 @@ fn gist(input: &Input) -> Heard {
 fn letter(peer: PeerId, envelope: &Envelope) -> Letter {
     let said = match &envelope.message {
         Message::Hello(_) => Said::Hello,
-        Message::Invite { .. }
-        | Message::Promise { .. }
-        | Message::Creation(_)
-        | Message::Merge(_)
+        Message::Merge(_)
         | Message::Recovery(_)
-        | Message::Kept(_) => Said::Creation,
+        | Message::Kept(_) => Said::Generations,
         // A member that goes over to another generation fetches its state first.
         Message::FetchManifest
         | Message::FetchState { .. }
@@ -234,7 +231,8 @@ impl Machine for Driven {
 mod tests {
     use smalti_base::id::GroupId;
     use smalti_base::unique_id;
-    use smalti_consensus::testing::{Boot, Rules, without_decider};
+    use smalti_consensus::Config;
+    use smalti_consensus::testing::{Boot, Rules};
     use smalti_sim::NodeIndex;
     use smalti_sim::rng::Streams;
 
@@ -250,7 +248,7 @@ mod tests {
             chunk_len: 64,
         });
         let rng = Streams::new(1).stream("raft");
-        let boot = Boot::new(GROUP, peer(NodeIndex(0)), without_decider(), registers, rng);
+        let boot = Boot::new(GROUP, peer(NodeIndex(0)), Config::default(), registers, rng);
         let mut driven = Driven::new(boot.build(Instant::ZERO, None).unwrap(), collects);
         while driven.poll_output().is_some() {}
         driven

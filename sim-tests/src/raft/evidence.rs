@@ -74,8 +74,7 @@ impl Evidence {
             Message::Vote(_)
             | Message::NotLeader { .. }
             | Message::Fetched { .. }
-            | Message::Gone { .. }
-            | Message::Promise { .. } => self.answers += 1,
+            | Message::Gone { .. } => self.answers += 1,
             _ => {}
         }
     }
@@ -131,7 +130,7 @@ impl Evidence {
         let is_present = self.known[place] == Some(letter.from.incarnation) || self.doubted[place];
         let is_ours = letter.generation.is_some()
             && [watch.generation, status.generation].contains(&letter.generation);
-        let is_for_any = matches!(letter.said, Said::Creation | Said::Snapshot);
+        let is_for_any = matches!(letter.said, Said::Generations | Said::Snapshot);
         !is_for_us || !is_present || !(is_ours || is_for_any)
     }
 
@@ -181,13 +180,9 @@ fn place(peer: &PeerId) -> usize {
     peers::node(peer).0 as usize
 }
 
-/// Whether a majority of either set of voters are such that `is`.
+/// Returns whether the voters that `is` accepts are a quorum of either configuration.
 fn most(configurations: [&Configuration; 2], is: impl Fn(&Member) -> bool) -> bool {
-    configurations.into_iter().any(|configuration| {
-        let voters = configuration.voters.iter();
-        let count = voters.filter(|voter| is(voter)).count();
-        !configuration.voters.is_empty() && count >= configuration.majority()
-    })
+    configurations.iter().any(|it| it.is_quorum(&is))
 }
 
 /// The state with which a step of one node is compared.

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::testing::without_decider;
-use smalti_consensus::{Config, CreationRule, LeadershipPreference, StorageClass};
+use smalti_consensus::{Config, LeadershipPreference, StorageClass};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, FaultPlan, FaultSchedule, Latency, LinkFaults};
 use smalti_sim::rng::{MILLION, Streams, below, between, chance};
 use smalti_sim::time::SimTime;
 
 use super::clients::Workload;
-use super::cluster::Setup;
+use super::cluster::{Setup, creation_delay};
 use super::network::{BondRules, Carriage};
 use super::rollbacks::Rollbacks;
 use super::trials::{self, Beginning, Trials};
@@ -56,6 +55,8 @@ pub(super) struct Plan {
     pub(super) starts: Vec<SimTime>,
     /// The nodes that leave the group, and when.
     pub(super) leaves: Vec<(SimTime, NodeIndex)>,
+    /// The durable nodes that shut down gracefully, and when.
+    pub(super) shutdowns: Vec<(SimTime, NodeIndex)>,
     /// Whether some nodes stay broken to the end.
     pub(super) breaks_minority: bool,
     /// Whose store is rolled back, and when.
@@ -109,31 +110,13 @@ impl Plan {
         };
         let members = (voters + extra).min(MEMBERS_MAX);
         let mut config = draw_config(rng, voters);
-        let calm = match config.creation {
-            CreationRule::MayLoseWrites => true,
-            CreationRule::Expect(_) | CreationRule::Decider => chance(rng, 300_000),
-        };
-        let calm_until = if calm {
-            SimTime::from(config.bootstrap_delay * 4 + Duration::from_millis(500))
-        } else {
-            SimTime::ZERO
-        };
-        if config.storage == StorageClass::Durable {
-            // A lone creator that loses its disk loses the group.
-            config.creation = match config.creation {
-                CreationRule::MayLoseWrites if chance(rng, 500_000) => {
-                    CreationRule::Expect(voters / 2 + 1)
-                }
-                rule => rule,
-            };
-        }
+        let is_calm = chance(rng, 500_000);
         let trials = draw_trials(streams, members, &mut config);
         config.mutant = options.mutant;
-        let calm_until = match trials.beginning {
-            Beginning::Together => calm_until,
-            Beginning::Alone | Beginning::Apart(..) => {
-                SimTime::from(config.bootstrap_delay * 4 + Duration::from_millis(500))
-            }
+        let calm_until = if is_calm || trials.beginning != Beginning::Together {
+            SimTime::from(creation_delay(&config) * 4 + Duration::from_millis(500))
+        } else {
+            SimTime::ZERO
         };
         let until = calm_until + TROUBLE;
         let preferences = (0..members).map(|member| {
@@ -161,8 +144,7 @@ impl Plan {
             is_mixed: chance(&mut streams.stream("plan/settings"), settings::MIXED_PPM),
             chunk_len: if chance(rng, 500_000) { 64 } else { 1 << 16 },
             collects: trials::draw_collects(streams),
-            told_of_creation: (config.creation == CreationRule::MayLoseWrites
-                || chance(rng, 500_000))
+            told_of_creation: chance(rng, 650_000)
                 && !matches!(trials.beginning, Beginning::Apart(..)),
             until,
             config,
@@ -187,6 +169,7 @@ impl Plan {
         let mut leaves: Vec<_> = leaves.into_iter().collect();
         leaves.extend(draw_exodus(streams, members, calm_until));
         Self {
+            shutdowns: draw_shutdowns(streams, &setup, calm_until),
             setup,
             faults,
             more,
@@ -211,6 +194,7 @@ impl Plan {
         self.more.failures = None;
         self.more.full = None;
         self.leaves.clear();
+        self.shutdowns.clear();
         self.breaks_minority = false;
         let trouble = (self.calm_until, self.setup.until);
         let unit = config.election_timeout;
@@ -259,8 +243,8 @@ impl Plan {
                 self.calm_until, self.starts, self.clients_at
             ),
             format!(
-                "leaves {:?}, a minority stays broken {}",
-                self.leaves, self.breaks_minority
+                "leaves {:?}, shutdowns {:?}, a minority stays broken {}",
+                self.leaves, self.shutdowns, self.breaks_minority
             ),
             format!("{:?}", self.rollbacks),
         ]
@@ -408,7 +392,7 @@ pub(crate) fn hasten_catching_up(config: &mut Config) {
 }
 
 fn draw_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
-    let mut config = without_decider();
+    let mut config = Config::default();
     if !chance(rng, 200_000) {
         // The same proportions, four to thirteen times as fast.
         let unit = between(rng, Duration::from_millis(150), Duration::from_millis(500));
@@ -416,7 +400,6 @@ fn draw_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
         config.election_timeout_jitter = unit / 4 + between(rng, Duration::ZERO, unit);
         config.heartbeat_interval = unit / 4;
         config.heartbeat_jitter = unit / 14;
-        config.bootstrap_delay = unit * 3 / 2;
         config.forward_timeout = unit / 2 + between(rng, Duration::ZERO, unit);
         config.query_timeout = unit / 2 + between(rng, Duration::ZERO, unit);
         config.max_missed_heartbeats = 3 + below(rng, 10) as u32;
@@ -428,13 +411,6 @@ fn draw_config(rng: &mut ChaCha8Rng, voters: u32) -> Config {
         StorageClass::Durable
     } else {
         StorageClass::Volatile
-    };
-    config.creation = if chance(rng, 300_000) {
-        CreationRule::MayLoseWrites
-    } else {
-        let majority = voters / 2 + 1;
-        let more = below(rng, u64::from(voters - majority) + 1) as u32;
-        CreationRule::Expect(majority + more)
     };
     if !chance(rng, 250_000) {
         config.snapshot_interval = 1 << (4 + below(rng, 9));
@@ -463,6 +439,19 @@ fn draw_exodus(streams: &Streams, members: u32, from: SimTime) -> Vec<(SimTime, 
         (begins + after, NodeIndex(member))
     });
     leaves.collect()
+}
+
+/// Draws up to three graceful shutdowns for some runs with durable storage.
+fn draw_shutdowns(streams: &Streams, setup: &Setup, from: SimTime) -> Vec<(SimTime, NodeIndex)> {
+    let rng = &mut streams.stream("plan/shutdowns");
+    if setup.config.storage != StorageClass::Durable || !chance(rng, 300_000) {
+        return Vec::new();
+    }
+    let shutdowns = (0..=below(rng, 3)).map(|_| {
+        let at = from + between(rng, TROUBLE / 4, TROUBLE * 9 / 10);
+        (at, NodeIndex(below(rng, u64::from(setup.nodes)) as u32))
+    });
+    shutdowns.collect()
 }
 
 fn draw_bonds(rng: &mut ChaCha8Rng, config: &Config) -> BondRules {

@@ -7,6 +7,7 @@ pub(super) const SOURCE_LOST: &str = "a node crashed while another fetched a sna
 pub(super) const SERVED_BY_FOLLOWER: &str = "a follower served entries to another";
 pub(super) const PROMOTED: &str = "a member began to vote";
 pub(super) const DEMOTED: &str = "a member ceased to vote";
+pub(super) const VOTE_TRANSFERRED: &str = "a member that was shutting down transferred its vote";
 pub(super) const REPLACED: &str = "a voter was replaced by a later life of its peer";
 pub(super) const TRANSFERRED: &str = "leadership was handed over";
 pub(super) const VOTE_REMEMBERED: &str = "a second vote was refused after a restart";
@@ -31,7 +32,7 @@ pub(super) const CAUGHT_IN_CHANGE: &str =
 pub(super) const UNCLEAR: &str =
     "voters were known to some of a generation, and no majority of them lived";
 pub(super) const TOO_FEW_TO_CREATE: &str = "no group was created, and too few were left to do so";
-pub(super) const LEFT_GENERATION: &str = "a generation was left that could not be completed";
+pub(super) const LEFT_GENERATION: &str = "a member without a log left a generation that had no quorum";
 pub(super) const LEFT_GROUP: &str = "a member left the group for good";
 pub(super) const CREATED_AGAIN: &str = "there was more than one generation";
 pub(super) const SEALED: &str = "a generation ended for a heavier one";

@@ -301,10 +301,12 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
     };
     // Only who votes by its own log stands.
     let could_win = |candidate: &Seen, configuration: &Configuration| {
-        let votes =
-            members().filter(|(me, seen)| counts(me, configuration) && seen.last <= candidate.last);
+        let would_vote = |voter: &Member| {
+            counts(voter, configuration)
+                && members().any(|(me, seen)| me == *voter && seen.last <= candidate.last)
+        };
         let stands = candidate.me.is_some_and(|me| counts(&me, configuration));
-        stands && votes.count() >= configuration.majority()
+        stands && configuration.is_quorum(would_vote)
     };
     let leads =
         |me: &Member, seen: &Seen| seen.role == Role::Leader && could_lead(*me, seen, of, harness);
@@ -324,10 +326,8 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
 
 /// Whether a leader still has a majority that lives.
 fn could_lead(me: Member, leader: &Seen, of: Generation, harness: &Harness) -> bool {
-    let lives = |voter: &&Member| {
+    leader.configuration.is_quorum(|voter| {
         let mut all = harness.nodes().map(|node| &node.seen);
-        **voter == me || all.any(|it| it.me == Some(**voter) && it.generation == Some(of))
-    };
-    let voters = leader.configuration.voters.iter();
-    voters.filter(lives).count() >= leader.configuration.majority()
+        *voter == me || all.any(|it| it.me == Some(*voter) && it.generation == Some(of))
+    })
 }

@@ -206,7 +206,7 @@ impl Cluster {
         let agreed = then.generation.and_then(|of| self.harness.ledger.find(&of));
         let voters = agreed
             .and_then(|agreed| agreed.configuration())
-            .map_or(0, |it| it.voters.len());
+            .map_or(0, |it| it.old_voters().count());
         let may_forget = copied.image.voters() >= VOTERS_MIN && voters >= VOTERS_MIN;
         if ctx.is_up(node) || copied.life >= ctx.life(node) || !is_same || !may_forget {
             return;

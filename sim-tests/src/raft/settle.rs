@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use smalti_consensus::testing::Recorded as _;
 use smalti_consensus::{
-    CallId, Configuration, CreationRule, Generation, Index, LeadershipPreference, Member, Payload,
+    CallId, Configuration, Generation, Index, LeadershipPreference, Member, Payload,
 };
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent};
@@ -14,7 +14,7 @@ use smalti_sim::rng::{below, chance};
 use smalti_sim::time::SimTime;
 
 use super::clients::End;
-use super::cluster::{Group, Scheduled};
+use super::cluster::{Group, Scheduled, creation_delay};
 use super::driven::Driven;
 use super::plan::quiet;
 use super::{peers, rare};
@@ -51,7 +51,8 @@ pub(super) fn heal(
         let host = world.environment().node(node);
         let has_left = host.has_left();
         let will_fail = world.environment().devices[node.0 as usize].fails_next_sync;
-        if (host.is_stopped() || host.disk.has_failed() || will_fail) && !has_left {
+        let will_stop = world.environment().stopping.contains(&node);
+        if (host.is_stopped() || will_stop || host.disk.has_failed() || will_fail) && !has_left {
             world.apply(Fault::Crash(node));
         }
         if !has_left && !world.environment().is_leaving(node) {
@@ -145,21 +146,11 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
     }
     let is_only_one = members.len() == 1;
     let survivors = members.into_iter().map(|(generation, members)| {
-        // Nothing is acknowledged before as many as expected have accepted. The leader that saw them accept may be
-        // gone with that knowledge, where nothing in the log shows it yet.
-        let needed: &[usize] = match environment.config().creation {
-            CreationRule::Expect(expected) => match created_as(world, &generation) {
-                Created::No => &[expected as usize],
-                Created::Unshown => &[0, expected as usize],
-                Created::Yes => &[0],
-            },
-            CreationRule::Decider | CreationRule::MayLoseWrites => &[0],
-        };
-        let has_majority = |configuration: &Configuration, all_join: bool, needed: usize| {
-            let alive = configuration.voters.iter().filter(|voter| {
+        let has_majority = |configuration: &Configuration, all_join: bool| {
+            let is_alive = |voter: &&Member| {
                 let of = alive.get(voter);
                 of.is_some_and(|of| of.map_or(all_join, |of| of == generation))
-            });
+            };
             // A broken member may be made a voter before its leader misses it: also one whose earlier life
             // still is a voter.
             let is_other = |node: &&NodeIndex| {
@@ -170,16 +161,13 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
                     None => peers::node(&voter.peer) == **node,
                 })
             };
-            let voters = configuration.voters.len() + broken.iter().filter(is_other).count();
-            let alive = alive.count();
-            alive > voters / 2 && alive >= needed
+            let promoted = broken.iter().filter(is_other).count();
+            let (old, new) = (configuration.old_voters(), configuration.new_voters());
+            2 * old.clone().filter(is_alive).count() > old.count() + promoted
+                && 2 * new.clone().filter(is_alive).count() > new.count() + promoted
         };
-        let may_have = |configuration: &Configuration| -> Vec<bool> {
-            let ways = needed
-                .iter()
-                .flat_map(|needed| [(is_only_one, *needed), (true, *needed)]);
-            ways.map(|(all_join, needed)| has_majority(configuration, all_join, needed))
-                .collect()
+        let may_have = |configuration: &Configuration| {
+            [is_only_one, true].map(|all_join| has_majority(configuration, all_join))
         };
         // What only a broken member goes by may still be on its way to others.
         let statuses = all
@@ -219,28 +207,10 @@ fn survivors(world: &Group, broken: &BTreeSet<NodeIndex>) -> Vec<Living> {
     survivors.collect()
 }
 
-/// Whether the creation of a generation was completed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Created {
-    /// Nothing was ever committed after it.
-    No,
-    /// Something was, from which a later leader cannot tell.
-    Unshown,
-    /// Every leader knows it.
-    Yes,
-}
-
-fn created_as(world: &Group, generation: &Generation) -> Created {
-    match world.environment().harness.ledger.find(generation) {
-        Some(seen) if seen.shows_created() => Created::Yes,
-        Some(seen) if seen.last() > Index(1) => Created::Unshown,
-        _ => Created::No,
-    }
-}
-
-/// Whether anything was ever committed after the creation of a generation.
+/// Returns whether any entry after the genesis entry was committed.
 fn has_committed(world: &Group, generation: &Generation) -> bool {
-    created_as(world, generation) != Created::No
+    let agreed = world.environment().harness.ledger.find(generation);
+    agreed.is_some_and(|agreed| agreed.last() > Index(1))
 }
 
 /// Waits until every generation that can go on has gone on and its members agree; which those are.
@@ -389,7 +359,6 @@ fn recovered(
             let machine = world.machine(*node);
             machine.is_some_and(|machine| machine.status().stalled.is_some())
         };
-        // A creation that fewer have accepted than it expects may be led, and acknowledge nothing.
         let is_created = has_committed(world, &survivor.generation);
         let is_extinct = survivor.outlook == Outlook::Extinct && is_created;
         if is_extinct && !survivor.members.iter().any(is_told) {
@@ -450,7 +419,7 @@ fn named(machine: &Driven) -> BTreeSet<Member> {
     let mut named = status.configuration.voters.clone();
     for index in status.kept_from.0..=status.last.index.0 {
         let voters = match machine.entry(Index(index)).map(|entry| &entry.payload) {
-            Some(Payload::Genesis(genesis)) => genesis.voters.iter().copied().collect(),
+            Some(Payload::Genesis(genesis)) => [genesis.creator].into(),
             Some(Payload::Configuration(configuration)) => configuration.voters.clone(),
             _ => continue,
         };
@@ -515,7 +484,7 @@ fn created(
     broken: &BTreeSet<NodeIndex>,
     limit: Duration,
 ) -> Result<Vec<Living>, String> {
-    let limit = limit + world.environment().config().bootstrap_delay * 4;
+    let limit = limit + creation_delay(world.environment().config()) * 4;
     let by = world.now() + limit;
     loop {
         let survivors = survivors(world, broken);
@@ -524,16 +493,12 @@ fn created(
         }
         if world.now() >= by {
             let environment = world.environment();
-            let live = environment.live(world.context()).into_iter();
+            let live = environment.live(world.context());
             let may_create = |node: &NodeIndex| {
                 let preference = environment.setup.preferences[node.0 as usize];
                 !environment.is_leaving(*node) && preference != LeadershipPreference::Observer
             };
-            let expected = match environment.config().creation {
-                CreationRule::Decider | CreationRule::MayLoseWrites => 1,
-                CreationRule::Expect(expected) => expected as usize,
-            };
-            if live.filter(may_create).count() < expected {
+            if !live.iter().any(may_create) {
                 let (environment, _) = world.environment_mut();
                 environment.coverage.reach(rare::TOO_FEW_TO_CREATE);
                 return Ok(Vec::new());
@@ -572,7 +537,7 @@ fn goes_on(
 ) -> Result<Duration, String> {
     let begun = world.now();
     // Members may still have to hear of a creation, or to leave it.
-    let bootstrap = world.environment().config().bootstrap_delay;
+    let bootstrap = creation_delay(world.environment().config());
     let limit = if has_committed(world, &survivor.generation) {
         limit
     } else {
@@ -689,10 +654,12 @@ fn differs(
 pub(super) fn describe(world: &Group) -> String {
     let machines = world.machines().map(|(node, machine)| {
         let status = machine.status();
-        let voters = status.configuration.voters.iter();
-        let voters: Vec<String> = voters
-            .map(|voter| peers::node(&voter.peer).to_string())
-            .collect();
+        let name = |voter: &Member| peers::node(&voter.peer).to_string();
+        let mut voters: Vec<String> = status.configuration.old_voters().map(name).collect();
+        if status.configuration.is_joint() {
+            voters.push("=>".to_owned());
+            voters.extend(status.configuration.new_voters().map(name));
+        }
         format!(
             "{node} {:?} term {} last {} commit {} of {} voters {}",
             status.role,

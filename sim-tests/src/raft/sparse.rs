@@ -185,7 +185,8 @@ fn can_be_elected(world: &Group, node: NodeIndex, cut: &[(NodeIndex, NodeIndex)]
         let votes = configuration.is_voter(&status.me) && !ledger.has_forgotten(&status.me);
         is_reached(*other) && votes && status.last <= last
     });
-    reached.count() >= configuration.majority()
+    let reached: Vec<_> = reached.map(|(_, machine)| machine.status().me).collect();
+    configuration.is_quorum(|voter| reached.contains(voter))
 }
 
 /// The leader of the highest term.

@@ -4,11 +4,13 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Config, CreationRule, StorageClass};
+use smalti_consensus::{Config, StorageClass};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;
+
+use super::cluster::creation_delay;
 
 /// How a group begins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,9 +101,6 @@ impl Trials {
         let may_forget = beginning == Beginning::Alone && config.storage == StorageClass::Durable;
         let slow_creator =
             (may_forget && chance(rng, 500_000)).then(|| draw_slow_creator(rng, unit));
-        if beginning != Beginning::Together {
-            config.creation = draw_early_creation(rng);
-        }
         Self {
             beginning,
             far_apart,
@@ -129,7 +128,6 @@ impl Trials {
         // Of those that have a seal not all may live to see it committed.
         trials.majorities = chance(rng, 600_000).then(|| draw_majorities(rng, unit));
         trials.slow_creator = None;
-        config.creation = draw_early_creation(rng);
         trials
     }
 
@@ -152,7 +150,6 @@ impl Trials {
         config.storage = StorageClass::Durable;
         let trials = Self::draw(streams, members, config);
         let rng = &mut streams.stream("plan/alone");
-        config.creation = draw_early_creation(rng);
         Self {
             beginning: Beginning::Alone,
             far_apart: None,
@@ -172,7 +169,7 @@ impl Trials {
         if self.beginning != Beginning::Alone || node == 0 {
             return at;
         }
-        let after = config.bootstrap_delay * 2;
+        let after = creation_delay(config) * 2;
         at.max(SimTime::from(
             after + between(rng, Duration::ZERO, Duration::from_secs(8)),
         ))
@@ -245,18 +242,9 @@ fn apart(rng: &mut ChaCha8Rng, members: u32, config: &Config) -> Beginning {
         let place = below(rng, right.len() as u64) as usize;
         left.push(right.remove(place));
     }
-    let until = config.bootstrap_delay * 5;
+    let until = creation_delay(config) * 5;
     let until = until + between(rng, Duration::ZERO, Duration::from_secs(5));
     Beginning::Apart(left, right, SimTime::from(until))
-}
-
-/// When a group may be created by those that are there first.
-fn draw_early_creation(rng: &mut ChaCha8Rng) -> CreationRule {
-    if chance(rng, 500_000) {
-        CreationRule::MayLoseWrites
-    } else {
-        CreationRule::Expect(1)
-    }
 }
 
 /// Each of `left` with each of `right`.

@@ -262,7 +262,7 @@ impl Script {
         let voters: BTreeSet<_> = (0..3).map(|_| self.member()).collect();
         Configuration {
             voters,
-            demotions: BTreeMap::new(),
+            ..Configuration::default()
         }
     }
 
