@@ -332,7 +332,7 @@ pub fn seeds() -> Vec<Seed> {
     let members = [
         &created[..],
         &[
-            TRANSFER, 0, RUN, 0, LONG, LEAVE, 1, RUN, 0, LONG, SURROUND, 2, 0, 1, RUN, 0, LONG,
+            TRANSFER, 0, RUN, 0, LONG, LEAVE, 1, RUN, 0, LONG, CREATE_OR_STOP, 2, 1, 1, RUN, 0, LONG,
         ],
         &[
             RUN, 0, LONG, RUN, 0, LONG, RUN, 0, LONG, EXECUTE, 2, 3, RUN, 0, LONG,
