@@ -12,9 +12,7 @@ mod hostile;
 use group::{Group, Setup};
 use smalti_base::time::Duration;
 use smalti_consensus::testing::{Packet, Rules};
-use smalti_consensus::{
-    Config, Input, LeadershipPreference, StorageClass,
-};
+use smalti_consensus::{Config, Input, LeadershipPreference, StorageClass};
 
 use crate::Seed;
 use crate::script::Script;
@@ -332,7 +330,23 @@ pub fn seeds() -> Vec<Seed> {
     let members = [
         &created[..],
         &[
-            TRANSFER, 0, RUN, 0, LONG, LEAVE, 1, RUN, 0, LONG, CREATE_OR_STOP, 2, 1, 1, RUN, 0, LONG,
+            TRANSFER,
+            0,
+            RUN,
+            0,
+            LONG,
+            LEAVE,
+            1,
+            RUN,
+            0,
+            LONG,
+            CREATE_OR_STOP,
+            2,
+            1,
+            1,
+            RUN,
+            0,
+            LONG,
         ],
         &[
             RUN, 0, LONG, RUN, 0, LONG, RUN, 0, LONG, EXECUTE, 2, 3, RUN, 0, LONG,

@@ -185,10 +185,18 @@ impl<C: Collection> Reader<C> {
         changes.map(GenerationChange::new).collect()
     }
 
-    /// Leaves the collection for good: what is stored of it on this node is removed. All handles are of no use from then
-    /// on. Takes as long as [`Group::leave`](crate::Group::leave). Cancellation safe.
-    pub async fn leave(&self) {
-        self.opened.leave().await;
+    /// Leaves the collection permanently, and deletes this node's copy. All handles on this node stop
+    /// working. See [`Group::leave`](crate::Group::leave) for details.
+    ///
+    /// # Errors
+    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
+    /// reachable majority. Nothing is deleted in that case. Use [`Writer::delete`] to remove the
+    /// last copy.
+    ///
+    /// # Cancel safety
+    /// The request continues if the future is dropped.
+    pub async fn leave(&self) -> Result<(), crate::groups::LeaveError> {
+        self.opened.leave().await
     }
 }
 

@@ -88,4 +88,4 @@ pub use self::declare::{
     WriterDef as CollectionWriter,
 };
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, Results, Set, Ticket, Vec};
-pub use crate::groups::{Condition, Executed};
+pub use crate::groups::{Condition, Executed, LeaveError};

@@ -356,7 +356,7 @@ impl Opened {
     }
 
     /// See [`Reader::leave`](super::Reader::leave).
-    pub(super) fn leave(&self) -> BoxFuture<'_, ()> {
+    pub(super) fn leave(&self) -> BoxFuture<'_, Result<(), groups::LeaveError>> {
         Box::pin(self.group.leave())
     }
 }

@@ -76,6 +76,27 @@ pub enum DeleteError {
     TimedOut,
 }
 
+/// The reason why a node has not left a group. No data has been deleted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LeaveError {
+    /// The group is durable, and no other member has taken over the data from this node.
+    #[error(
+        "cannot leave the group: this node has the last durable copy; start another member \
+         first, or call `delete()` to discard the data"
+    )]
+    LastCopy,
+    /// The group has no leader, or the remaining voters would lack a reachable majority.
+    #[error(
+        "cannot leave the group: the remaining voters would lack a majority; restart or replace \
+         the unreachable voters first, or run `smalti group remove`"
+    )]
+    NoQuorum,
+    /// The durable group has stopped on this node for another reason.
+    #[error("cannot leave the group: {0}")]
+    Stopped(Stopped),
+}
+
 /// Why a group does nothing any more on this node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -119,8 +140,8 @@ pub enum Stopped {
         /// The words of the panic.
         why: String,
     },
-    /// The state of this node is another one than a majority of the voters has after the same entries, the last of which is this one. Leave
-    /// the group on this node, and join it again: it gets the state of the others.
+    /// The local state differs from that of a majority of the voters at this log index. Join the
+    /// group again to fetch their state. For a durable group, use an empty data directory.
     #[error("this node holds something else than a majority of the group after entry {0}")]
     Diverged(Index),
     /// The state machine [refuses](super::StateMachine::refusal) the state that the group has.

@@ -9,7 +9,7 @@ use smalti_base::schema::Schema;
 use smalti_consensus::{Config, Index, Position};
 use tracing::Instrument;
 
-use super::error::{CommandError, DeleteError, QueryError};
+use super::error::{CommandError, DeleteError, LeaveError, QueryError};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChange;
 use super::inbox::Event;
@@ -261,16 +261,35 @@ impl<M: StateMachine> Group<M> {
         self.membership.tell(Event::Recover);
     }
 
-    /// Leaves the group for good: the node votes no longer, and what it keeps of the group on disk
-    /// is removed. All handles are of no use from then on.
+    /// Leaves the group permanently, and deletes this node's copy of its data.
     ///
-    /// Completes when the group has stopped on this node, after the [graceful departure
-    /// window](crate::discovery::Config::graceful_departure_window) at the latest; the last voter
-    /// cannot be replaced and goes without. Cancellation safe: the departure goes on.
-    pub async fn leave(&self) {
-        // Lost only where the group has stopped already.
-        self.membership.tell(Event::Leave);
-        self.ended().await;
+    /// If this node votes, the leader first transfers the vote to a learner or reduces the number
+    /// of voters. That usually takes a few round trips. The group then stops on this node with
+    /// [`Stopped::Left`](super::Stopped::Left), and the node can join it again as a new member. An
+    /// in-memory group ends when its last member leaves.
+    ///
+    /// # Errors
+    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
+    /// reachable majority. The call waits for that to change for up to the [graceful departure
+    /// window](crate::discovery::Config::graceful_departure_window), unless no other member could
+    /// take the data. After an error, nothing has been deleted and the node remains a member. Use
+    /// [`delete`](Self::delete) to remove the last copy.
+    ///
+    /// # Cancel safety
+    /// The request continues if the future is dropped.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// async fn retire(group: smalti::Group, network: smalti::Network) {
+    ///     if let Err(error) = group.leave().await {
+    ///         eprintln!("do not discard the disk of this node: {error}");
+    ///     }
+    ///     network.shutdown().await;
+    /// }
+    /// ```
+    pub async fn leave(&self) -> Result<(), LeaveError> {
+        self.membership.leave().await
     }
 
     /// Deletes the group and its data on all nodes. This cannot be undone.

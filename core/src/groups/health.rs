@@ -41,6 +41,8 @@ pub enum Unavailable {
     NoLeader,
     /// The node follows a leader, but has not applied all acknowledged writes yet.
     CatchingUp,
+    /// The node is caught up, and waits until it votes or the group does not need its vote.
+    AwaitingVote,
 }
 
 impl Unavailable {
@@ -62,6 +64,9 @@ impl Unavailable {
         if status.leader.is_none() {
             return Some(Self::NoLeader);
         }
+        if status.awaits_vote {
+            return Some(Self::AwaitingVote);
+        }
         (!status.is_online).then_some(Self::CatchingUp)
     }
 
@@ -76,6 +81,7 @@ impl Unavailable {
             Self::QuorumLost(_) => "quorum_lost",
             Self::NoLeader => "no_leader",
             Self::CatchingUp => "catching_up",
+            Self::AwaitingVote => "awaiting_vote",
         }
     }
 
@@ -93,7 +99,9 @@ impl Unavailable {
                  `smalti group recover`"
             }
             Self::NoLeader => "if this persists, check the network and the load of the voters",
-            Self::CatchingUp => "wait, and do not stop another node until this one is ready",
+            Self::CatchingUp | Self::AwaitingVote => {
+                "wait, and do not stop another node until this one is ready"
+            }
         }
     }
 }
@@ -114,6 +122,7 @@ impl fmt::Display for Unavailable {
             }
             Self::NoLeader => f.write_str("no leader"),
             Self::CatchingUp => f.write_str("catching up"),
+            Self::AwaitingVote => f.write_str("waiting to become a voter"),
         }
     }
 }
@@ -139,7 +148,9 @@ mod tests {
         check(&status, Some("no_leader"), false);
         status.leader = Some(peer);
         check(&status, Some("catching_up"), true);
-        status.is_online = true;
+        status.awaits_vote = true;
+        check(&status, Some("awaiting_vote"), true);
+        (status.awaits_vote, status.is_online) = (false, true);
         check(&status, None, true);
         check(&status.after_stop(Stopped::Left), Some("stopped"), false);
 

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
-use smalti_consensus::{Commands, Config};
+use smalti_consensus::{Commands, Config, LeaveRefusal, StorageClass};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::calls::Outcomes;
 use super::commands::Writer;
 use super::creation::Creation;
-use super::error::{DeleteError, Stopped};
+use super::error::{DeleteError, LeaveError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChanges;
 use super::inbox::Event;
@@ -68,7 +68,8 @@ impl Membership {
             return true;
         }
         let mut edge = Edge::new(self.status.clone());
-        let online = poll_fn(|cx| edge.poll(cx, |it| it.is_online || it.stopped.is_some()));
+        let has_begun = |it: &GroupStatus| it.is_online || it.awaits_vote || it.stopped.is_some();
+        let online = poll_fn(|cx| edge.poll(cx, has_begun));
         let limit = self.command_timeout;
         let is_in_time = self.tasks.timeout(limit, "group online", online).await;
         self.knows_voters
@@ -100,6 +101,23 @@ impl Membership {
             sent: self.tasks.runtime().now(),
         };
         self.tell(event).then_some(answer)
+    }
+
+    /// See [`Group::leave`](super::Group::leave).
+    pub(super) async fn leave(&self) -> Result<(), LeaveError> {
+        let (sender, refusal) = oneshot::channel();
+        // A worker that ends drops the sender.
+        self.tell(Event::Leave(sender));
+        match refusal.await {
+            Ok(LeaveRefusal::LastCopy) => return Err(LeaveError::LastCopy),
+            Ok(LeaveRefusal::NoQuorum) => return Err(LeaveError::NoQuorum),
+            Err(_) => self.ended().await,
+        }
+        match self.why_stopped() {
+            Stopped::Left | Stopped::Deleted => Ok(()),
+            _ if self.config.storage == StorageClass::Volatile => Ok(()),
+            why => Err(LeaveError::Stopped(why)),
+        }
     }
 
     /// Waits until the group has ended on this node, which may join it again then.

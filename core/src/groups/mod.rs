@@ -60,7 +60,7 @@ pub use backup::{Backup, BackupError, NotABackup};
 pub(crate) use builder::COMMAND_TIMEOUT;
 pub use builder::GroupBuilder;
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
-pub use error::{CommandError, DeleteError, JoinError, QueryError, Stopped};
+pub use error::{CommandError, DeleteError, JoinError, LeaveError, QueryError, Stopped};
 pub use event::{Discarded, GroupEvent, Recovery};
 pub use generation_changes::GenerationChange;
 pub use handle::Group;

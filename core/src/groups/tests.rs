@@ -82,7 +82,7 @@ fn a_group_can_be_joined_again_once_all_are_told_that_it_was_left() {
     assert_eq!(group.status().stopped, Some(Stopped::Left));
     let joined = runtime.run_without(held, join(&network));
     assert!(matches!(joined, Some(Err(JoinError::AlreadyJoined(_)))));
-    runtime.run(group.leave());
+    runtime.run(group.leave()).unwrap();
     let again = runtime.run(join(&network)).unwrap();
     runtime.run(again.when().online());
 }
@@ -213,7 +213,7 @@ fn who_may_only_read_is_told_so_and_waits_for_a_writer() {
     assert!(runtime.run_without("", group.when().online()).is_none());
     assert_eq!(group.status().generation, None);
     let id = group.id();
-    runtime.run(group.leave());
+    runtime.run(group.leave()).unwrap();
 
     // With the key it is the same group.
     let writing = builder().with_write_key(key.clone());
@@ -365,7 +365,7 @@ fn that_a_generation_has_begun_is_told_once_no_crash_takes_it_back() {
     generation_is_told_once_it_is_durable(Config::default());
 }
 
-fn who_has_left_begins_anew(config: Config) {
+fn last_durable_copy_cannot_leave(config: Config) {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let join = |config: Config| {
@@ -374,18 +374,16 @@ fn who_has_left_begins_anew(config: Config) {
         let builder = builder.with_storage(Storage::Durable);
         runtime.run(builder.with_consensus_config(config).join())
     };
-    let group = join(config.clone()).unwrap();
+    let group = join(config).unwrap();
     let before = runtime.run(group.execute(5)).unwrap().version;
-    runtime.run(group.leave());
-    let again = join(config).unwrap();
-    let executed = runtime.run(again.execute(1)).unwrap();
-    assert_eq!(*executed, 1);
-    assert_ne!(executed.version.generation, before.generation);
+    assert_eq!(runtime.run(group.leave()), Err(super::LeaveError::LastCopy));
+    assert_eq!(*runtime.run(group.execute(1)).unwrap(), 6);
+    assert_eq!(group.status().generation, Some(before.generation));
 }
 
 #[test]
-fn who_has_left_for_good_has_nothing_of_the_group_when_it_comes_back() {
-    who_has_left_begins_anew(Config::default());
+fn leave_refuses_to_delete_the_last_durable_copy() {
+    last_durable_copy_cannot_leave(Config::default());
 }
 
 #[allow(
@@ -440,7 +438,7 @@ fn deliberate_bugs_are_noticed() {
             Mutant::GenerationToldBeforeDurable,
             generation_is_told_once_it_is_durable,
         ),
-        (Mutant::StoreKeptByWhoLeft, who_has_left_begins_anew),
+        (Mutant::LastCopyDeleted, last_durable_copy_cannot_leave),
         (
             Mutant::OnlineBeforeLevel,
             restarted_member_is_online_with_all_that_was_acknowledged,

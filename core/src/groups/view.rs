@@ -32,7 +32,8 @@ pub struct GroupStatus {
     pub term: Term,
     /// The leader that it follows, or itself.
     pub leader: Option<PeerId>,
-    /// The voters, in ascending order, as far as its log goes.
+    /// The voters according to this node's log, in ascending order. While the voters are changing,
+    /// these are the previous voters.
     pub voters: Arc<[PeerId]>,
     /// Where its log ends.
     pub last: Position,
@@ -45,9 +46,14 @@ pub struct GroupStatus {
     /// How many commands of clients have been applied in this generation of the group, by all
     /// members alike.
     pub commands: u64,
-    /// The node knows the leader, has all that was acknowledged before it heard that leader, and the
-    /// group has not met another side of a split brain: commands and queries are answered.
+    /// Whether the node knows the leader and has applied all writes that were acknowledged before it
+    /// found that leader. A node first becomes online only once it no longer
+    /// [awaits a vote](Self::awaits_vote).
     pub is_online: bool,
+    /// Whether the node is caught up, but not online yet because the group may need it as a voter.
+    /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a
+    /// voter is unreachable.
+    pub awaits_vote: bool,
     /// How often the node has come from one generation of the group to another since it joined: the
     /// number of the latest of its [generation changes](super::Group::take_generation_changes).
     pub generation_changes: u64,
@@ -77,6 +83,7 @@ impl GroupStatus {
             applied: Index::ZERO,
             commands: 0,
             is_online: false,
+            awaits_vote: false,
             generation_changes: 0,
             release: 0,
             stalled: None,
@@ -89,7 +96,7 @@ impl GroupStatus {
     /// Returns the status that follows this one.
     pub(super) fn updated(&self, status: &Status<'_>, waiting: Option<Waiting>) -> Self {
         let leader = status.leader.map(|leader| leader.peer);
-        let voters = || status.configuration.voters.iter().map(|voter| voter.peer);
+        let voters = || status.configuration.old_voters().map(|voter| voter.peer);
         let voters = if voters().eq(self.voters.iter().copied()) {
             self.voters.clone()
         } else {
@@ -107,6 +114,7 @@ impl GroupStatus {
             applied: status.applied,
             commands: status.commands,
             is_online: status.is_ready,
+            awaits_vote: status.awaits_vote,
             generation_changes: self.generation_changes,
             release: status.release,
             stalled: (status.stalled)
@@ -123,6 +131,7 @@ impl GroupStatus {
             role: Role::Stopped,
             leader: None,
             is_online: false,
+            awaits_vote: false,
             stalled: None,
             may_stop: false,
             waiting: None,

@@ -106,6 +106,8 @@ pub(super) struct Worker {
     /// The events of this turn. They are published after the status, so that a receiver finds the
     /// status up to date.
     events: Vec<GroupEvent>,
+    /// The callers of `leave`, which are notified if the request is refused.
+    leavers: Vec<oneshot::Sender<consensus::LeaveRefusal>>,
     stopped: Option<Stopped>,
     has_ended: bool,
     /// A simulator is told what this member holds once this entry is applied.
@@ -127,6 +129,7 @@ impl Worker {
             leader: Leader::default(),
             written: WriteId::default(),
             events: Vec::new(),
+            leavers: Vec::new(),
             stopped: None,
             has_ended: false,
             witness_at: Index::ZERO,
@@ -278,7 +281,10 @@ impl Worker {
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
             Event::AskToStop => Input::AskToStop,
-            Event::Leave => Input::LeaveBy(now + self.parts.departure_window),
+            Event::Leave(refusal) => {
+                self.leavers.push(refusal);
+                Input::LeaveBy(now + self.parts.departure_window)
+            }
         };
         self.parts.machine.handle(now, input);
     }
@@ -497,6 +503,13 @@ impl Worker {
     }
 
     fn event(&mut self, event: consensus::Event) {
+        if let consensus::Event::LeaveRefused(why) = event {
+            tracing::warn!(group = %self.parts.group.short(), ?why, "cannot leave group");
+            for caller in self.leavers.drain(..) {
+                // The caller may have dropped its future.
+                let _ = caller.send(why);
+            }
+        }
         if let consensus::Event::Differs(peer, difference) = &event {
             self.wait.differs(*peer, *difference);
         }

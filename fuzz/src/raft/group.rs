@@ -79,8 +79,8 @@ impl Group {
     pub(super) fn new(setup: Setup) -> Self {
         let count = setup.preferences.len();
         let expected = Expected {
-is_canonical: setup.rules.is_canonical,
-};
+            is_canonical: setup.rules.is_canonical,
+        };
         let members = match setup.rules.is_honest {
             true => Members::Compatible,
             false => Members::Byzantine,

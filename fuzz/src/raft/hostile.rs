@@ -7,8 +7,8 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Batch, Certificate, Genesis, Commands, CommandsBuilder,
-    Configuration, Entry, Envelope, Generation, Hello, Index, Inquiry, Intent, Kept,
+    Append, AppendOutcome, AppendReply, Batch, Certificate, Commands, CommandsBuilder,
+    Configuration, Entry, Envelope, Generation, Genesis, Hello, Index, Inquiry, Intent, Kept,
     LeadershipPreference, Manifest, Member, Merge, Message, Offer, Owner, Part, Payload, Position,
     RecoveryPromise, Relay, Remains, Rules, Run, Runs, Seal, Sequence, SessionId, Status,
     StorageClass, Term, Terms, Vote, VoteRequest, VoterChange, Weight,
@@ -218,7 +218,11 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             return VoterChange::default();
         }
         let [incoming, outgoing, demoted] = [(); 3].map(|()| [self.member()].into());
-        VoterChange { incoming, outgoing, demoted }
+        VoterChange {
+            incoming,
+            outgoing,
+            demoted,
+        }
     }
 
     fn intent(&mut self) -> Intent {
@@ -393,10 +397,6 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             runs: Runs::NONE.then(self.number(4)),
             recovered: self.index(),
             leader: self.chance(2).then(|| self.member().peer),
-                0 => self.status.generation,
-                1 => Some(self.generation()),
-                _ => None,
-            },
             sealed: self.chance(16).then(|| self.seal()),
             commit: self.index(),
             succeeds: self.chance(8).then(|| self.known_generation()),
@@ -663,7 +663,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             | Message::NotLeader { .. }
             | Message::ReadIndexReply { .. }
             | Message::Cleared(_)
-| Message::Farewell
+            | Message::Farewell
             | Message::Fetched { .. }
             | Message::Gone { .. }
             | Message::Manifest(_)

@@ -44,7 +44,7 @@ pub(crate) fn members() -> Vec<Duration> {
                 (network, group)
             };
             let (network, group) = meanwhile.during(leader, catches_up).await;
-            group.leave().await;
+            group.leave().await.expect("the other voters remain");
             network.shutdown().await;
         }
         println!(" late, {COMMANDS} commands behind: caught up after {times:.0?}");

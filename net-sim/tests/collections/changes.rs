@@ -56,7 +56,7 @@ fn who_follows_the_changes_comes_to_the_contents() {
             let first = again.next().await.ok_or("the map has stopped")??;
             assert!(first.version.index > version.index);
             assert_eq!(first.change, MapChange::Inserted(1, 0), "round 25 goes on");
-            map.leave().await;
+            map.leave().await?;
             while again.next().await.is_some() {}
             Ok(())
         });

@@ -249,7 +249,7 @@ fn a_collection_is_open_once_on_a_node_and_ends_with_its_last_handle() {
         other.insert("x".to_owned(), 1).await?;
         assert!(map.is_empty());
         map.insert("y".to_owned(), 1).await?;
-        map.leave().await;
+        map.leave().await?;
         let error = map.insert("z".to_owned(), 2).await.unwrap_err();
         let mut batch = error.into_batch().expect("what was not sent is given back");
         batch.insert("w".to_owned(), 3);

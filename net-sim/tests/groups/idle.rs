@@ -159,7 +159,7 @@ impl Host {
                 group.transfer_leadership();
                 assert!(group.when().is_follower().await);
             }
-            Request::ReplaceVoter => group.leave().await,
+            Request::ReplaceVoter => group.leave().await?,
             _ => self.write(group).await?,
         }
         Ok(())

@@ -4,12 +4,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_core::groups::{CommandError, ConsensusConfig, JoinError, Stopped, Storage};
-use smalti_core::{NetworkBuilder, Strong, Weak};
+use smalti_core::groups::{CommandError, JoinError, Stopped};
+use smalti_core::{Strong, Weak};
 use smalti_sim::{Control, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Notes, join, join_with, write};
+use crate::journal::{Line, Notes, join, write};
 
 fn line(number: u32) -> Line {
     Line {
@@ -27,7 +27,7 @@ fn who_has_left_gets_commands_and_queries_back_and_may_join_again() {
             Err(JoinError::AlreadyJoined(_))
         ));
         group.when().online().await;
-        group.leave().await;
+        group.leave().await?;
         assert_eq!(group.status().stopped, Some(Stopped::Left));
         let error = group.execute(line(1)).await.unwrap_err();
         assert!(matches!(error, CommandError::Stopped { .. }), "{error}");
@@ -97,32 +97,22 @@ fn dropping_the_last_handle_leaves() {
 
 #[test]
 fn a_node_that_was_away_while_all_others_left_goes_on_alone() {
-    the_last_goes_on(24, Storage::InMemory, Duration::ZERO);
-}
-
-/// With stores, each node that has left speaks for itself alone, and the last one needs both answers at once.
-#[test]
-fn a_node_that_was_away_goes_on_though_it_reaches_those_that_left_one_after_the_other() {
-    for seed in 0..6 {
-        the_last_goes_on(seed, Storage::Durable, Duration::from_secs(10 + seed));
+    for (seed, later) in [(24, 0), (25, 10)] {
+        the_last_goes_on(seed, Duration::from_secs(later));
     }
 }
 
 /// a and b leave while c is cut off. Then c reaches a, and `later` b too.
-fn the_last_goes_on(seed: u64, storage: Storage, later: Duration) {
+fn the_last_goes_on(seed: u64, later: Duration) {
     let notes = Notes::default();
-    let configure = move |builder: NetworkBuilder| match storage {
-        Storage::Durable => builder.with_data_dir("data"),
-        Storage::InMemory => builder,
-    };
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     let has_left = Rc::new(Cell::new(0));
     for name in ["a", "b", "c"] {
         let (notes, has_left) = (notes.clone(), has_left.clone());
-        simulation = simulation.service_with(name, configure, move |network| {
+        simulation = simulation.service(name, move |network| {
             let (notes, has_left) = (notes.clone(), has_left.clone());
             async move {
-                let group = join_with(&network, storage, ConsensusConfig::default()).await?;
+                let group = join(&network).await?;
                 group.when().online().await;
                 write(&group, name, 0..3, &notes).await?;
                 notes.follow(name, Some("somebody".to_owned()));
@@ -140,7 +130,7 @@ fn the_last_goes_on(seed: u64, storage: Storage, later: Duration) {
                     while notes.leader_of("cut").is_none() {
                         sleep(Duration::from_millis(100)).await;
                     }
-                    group.leave().await;
+                    group.leave().await?;
                     has_left.set(has_left.get() + 1);
                 }
                 // The nodes run on: only their group has ended.

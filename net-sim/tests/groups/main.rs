@@ -22,3 +22,4 @@ mod meeting;
 mod operators;
 mod recovering;
 mod splits;
+mod voters;

@@ -59,7 +59,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::VersionsIgnored => Some(VERSIONS),
         Mutant::RunsByNumberAlone => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
-        | Mutant::ThreeFromOneCounted
         | Mutant::SealedWhateverItsWeight
         | Mutant::WordOfOthers
         | Mutant::VoteForRolledBack => Some(SMALL),

@@ -13,8 +13,8 @@ use smalti_consensus::testing::{
     Boot, Disk, Expected, Harness, Members, Node, Registers, Rules, Seen,
 };
 use smalti_consensus::{
-    Config, Creation, Discarded, Envelope, Event, Generation, Index, Input, LeadershipPreference, Member, Message,
-    Outcome, Output, Relay, StopReason, StorageError, Vote,
+    Config, Creation, Discarded, Envelope, Event, Generation, Index, Input, LeadershipPreference,
+    Member, Message, Outcome, Output, Relay, StopReason, StorageError, Vote,
 };
 use smalti_sim::bare::{Context, Environment, World};
 use smalti_sim::faults::Fault;
@@ -122,8 +122,8 @@ impl Cluster {
     pub(super) fn new(streams: &Streams, setup: Setup) -> Self {
         let nodes = setup.nodes;
         let expected = Expected {
-is_canonical: setup.is_canonical,
-};
+            is_canonical: setup.is_canonical,
+        };
         let mut harness = Harness::new(expected, Members::Compatible);
         for node in (0..nodes).map(NodeIndex) {
             harness.add(peers::peer(node));
@@ -145,7 +145,7 @@ is_canonical: setup.is_canonical,
             successors: Successors::default(),
             coverage: Coverage::default(),
             candidates: BTreeMap::new(),
- stopping: BTreeSet::new(),
+            stopping: BTreeSet::new(),
             words: Words::default(),
             stores: Stores::default(),
             formers_rng: streams.stream("formers"),
@@ -228,8 +228,8 @@ is_canonical: setup.is_canonical,
         self.look_at_bonds(ctx);
         for node in (0..self.setup.nodes).map(NodeIndex) {
             if ctx.is_up(node) {
- self.answer_claim(node, ctx);
- }
+                self.answer_claim(node, ctx);
+            }
         }
     }
 

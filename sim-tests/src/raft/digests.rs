@@ -3,8 +3,8 @@
 use std::hash::{Hash, Hasher};
 
 use smalti_consensus::{
-    AppendOutcome, Batch, Commands, Entry, Envelope, Input, Kept, Manifest, Merge,
-    Message, Payload, Vote, VoteRequest,
+    AppendOutcome, Batch, Commands, Entry, Envelope, Input, Kept, Manifest, Merge, Message,
+    Payload, Vote, VoteRequest,
 };
 use smalti_sim::trace::{TraceHasher, digest};
 
@@ -31,6 +31,7 @@ pub(super) fn of_input(input: &Input) -> u64 {
         Input::Recover => digest(&12u8),
         Input::BondedReader(peer) => digest(&(14u8, peer)),
         Input::Confirm(generation) => digest(&(15u8, generation)),
+        Input::Delete => digest(&24u8),
         Input::Deleted(generations) => digest(&(23u8, generations)),
         Input::Depart => digest(&16u8),
         Input::AskToStop => digest(&17u8),
@@ -99,10 +100,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
         Message::Forward { batches } => batches.iter().for_each(|batch| self::batch(batch, to)),
         Message::OpenSession { run } => run.hash(to),
         Message::Cleared(intent) => intent.hash(to),
-        Message::Farewell
-        | Message::AskToStop
-        | Message::MayStop
-        | Message::FetchManifest => {}
+        Message::Farewell | Message::AskToStop | Message::MayStop | Message::FetchManifest => {}
         Message::NotLeader { term, leader } => (term, leader).hash(to),
         Message::ReadIndex { id } => id.hash(to),
         Message::ReadIndexReply { id, index } => (id, index).hash(to),

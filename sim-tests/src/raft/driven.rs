@@ -138,9 +138,7 @@ fn gist(input: &Input) -> Heard {
 fn letter(peer: PeerId, envelope: &Envelope) -> Letter {
     let said = match &envelope.message {
         Message::Hello(_) => Said::Hello,
-        Message::Merge(_)
-        | Message::Recovery(_)
-        | Message::Kept(_) => Said::Generations,
+        Message::Merge(_) | Message::Recovery(_) | Message::Kept(_) => Said::Generations,
         // A member that goes over to another generation fetches its state first.
         Message::FetchManifest
         | Message::FetchState { .. }

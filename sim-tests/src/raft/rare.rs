@@ -32,7 +32,8 @@ pub(super) const CAUGHT_IN_CHANGE: &str =
 pub(super) const UNCLEAR: &str =
     "voters were known to some of a generation, and no majority of them lived";
 pub(super) const TOO_FEW_TO_CREATE: &str = "no group was created, and too few were left to do so";
-pub(super) const LEFT_GENERATION: &str = "a member without a log left a generation that had no quorum";
+pub(super) const LEFT_GENERATION: &str =
+    "a member without a log left a generation that had no quorum";
 pub(super) const LEFT_GROUP: &str = "a member left the group for good";
 pub(super) const CREATED_AGAIN: &str = "there was more than one generation";
 pub(super) const SEALED: &str = "a generation ended for a heavier one";

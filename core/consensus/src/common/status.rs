@@ -49,6 +49,8 @@ pub struct Status<'a> {
     /// found that leader. A member that can vote first becomes ready only once it votes or the group
     /// does not need its vote. Always `false` unless the readiness check is enabled.
     pub is_ready: bool,
+    /// Whether the member is caught up, but not ready because the group may need its vote.
+    pub awaits_vote: bool,
     /// The release of the rules by which it applies the next entry.
     pub release: u16,
     /// Whether its generation goes on, as far as that is applied.

@@ -201,6 +201,7 @@ impl<S: StateMachine> GroupMachine<S> {
             commands: self.replica.commands(),
             is_catching_up: self.catch_up.is_some(),
             is_ready: self.is_ready(),
+            awaits_vote: group.is_starting && self.is_caught_up(),
             release: self.replica.rules().release,
             phase: *self.replica.standing().phase(),
             stalled: group.recovering.stalled(),
@@ -331,7 +332,7 @@ impl<S: StateMachine> GroupMachine<S> {
         if !self.group.is_stopped() {
             self.update_replica();
         }
-        if self.initial_state.is_some() && self.is_ready() {
+        if self.initial_state.is_some() && self.is_caught_up() {
             self.initial_state = None;
         }
         self.group.go_on_leaving(now);

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use smalti::discovery::PeerAddr;
 use smalti::groups::{ApplyContext, Group, GroupKey, Serialized, StateMachine};
@@ -54,11 +55,8 @@ pub(crate) async fn run(bootstrap: &PeerAddr) -> Result<()> {
     for number in 6..=8 {
         members.push(join(Node::start(number, bootstrap).await?).await?);
     }
-    // The group tolerates a crash only after all three members have become voters.
+    // Once all three members are online, the group tolerates the crash of any one of them.
     for (_, group) in &members {
-        while group.status().voters.len() < members.len() {
-            group.when().committed().await;
-        }
         group.when().online().await;
     }
     let millis = started.elapsed().as_millis();
@@ -93,6 +91,7 @@ pub(crate) async fn run(bootstrap: &PeerAddr) -> Result<()> {
         }
     }
     println!("   Linearizable reads on both remaining nodes return {expected}. No write was lost.");
+    join_all(members.iter().map(|(node, _)| node.network.shutdown())).await;
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use std::error::Error;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use smalti::Network;
 
 type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
@@ -52,8 +52,8 @@ async fn run() -> Result<()> {
     println!("\n4. Replicated map");
     map::run(&nodes, &bootstrap).await?;
 
-    // The whole cluster ends with this process. A node that leaves a running cluster should call
-    // `Network::shutdown`, which transfers leadership and notifies its peers.
+    // A graceful shutdown transfers leadership and notifies the peers.
+    join_all(nodes.iter().map(Network::shutdown)).await;
     println!("\n{NEXT_STEPS}");
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use smalti::collections::Map;
 use smalti::discovery::PeerAddr;
 use smalti::{Network, StoreId, unique_id};
@@ -50,5 +50,6 @@ pub(crate) async fn run(nodes: &[Network], bootstrap: &PeerAddr) -> Result<()> {
         }
     }
     println!("   Nodes 1-5 read all 3 entries from their local replicas.");
+    join_all(writing.iter().map(|node| node.network.shutdown())).await;
     Ok(())
 }

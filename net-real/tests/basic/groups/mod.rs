@@ -261,19 +261,20 @@ async fn a_durable_group_survives_the_restart_of_all_its_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leaves_a_durable_group_forgets_it() {
+async fn the_last_durable_member_cannot_leave_and_keeps_its_data() {
     let scratch = Scratch::new("forgotten");
     let mut generations = Vec::new();
-    for _ in 0..2 {
+    for sum in 1..=2 {
         let builder = builder(None).with_data_dir(&scratch.0);
         let network = builder.build().await.unwrap();
         let group = group_of(&network).with_storage(Storage::Durable);
         let group = bounded(group.join()).await.unwrap();
         bounded(group.when().online()).await;
-        assert_eq!(*bounded(group.execute(Command::Add(1))).await.unwrap(), 1);
+        assert_eq!(*bounded(group.execute(Command::Add(1))).await.unwrap(), sum);
         generations.extend(group.status().generation);
-        bounded(group.leave()).await;
+        let refused = Err(smalti::groups::LeaveError::LastCopy);
+        assert_eq!(bounded(group.leave()).await, refused);
         bounded(network.shutdown()).await;
     }
-    assert_ne!(generations[0], generations[1]);
+    assert_eq!(generations[0], generations[1]);
 }

@@ -123,7 +123,7 @@ async fn client(
             continue;
         }
         if line == LEAVE {
-            map.leave().await;
+            map.leave().await?;
             return Ok(());
         }
         if line != STOP {

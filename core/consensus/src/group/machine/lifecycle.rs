@@ -21,13 +21,19 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     pub(super) fn is_ready(&self) -> bool {
+        self.is_caught_up() && !self.group.is_starting
+    }
+
+    /// Returns whether the member has applied all writes that were acknowledged before it found its
+    /// leader.
+    pub(super) fn is_caught_up(&self) -> bool {
         let (Some(readiness), Some(leadership)) = (&self.readiness, self.leadership()) else {
             return false;
         };
         // A new leader may not know yet which writes its predecessors have acknowledged.
         let is_confirmed =
             readiness.is_confirmed(leadership) || mutant!(self.group.config, OnlineBeforeLevel);
-        is_confirmed && !self.group.is_starting && self.replica.standing().is_confirmed()
+        is_confirmed && self.replica.standing().is_confirmed()
     }
 
     /// Starts the strong read of the readiness check if one is due, and returns whether it did.

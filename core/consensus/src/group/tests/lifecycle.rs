@@ -78,10 +78,13 @@ fn stop_reason(outputs: &[Output]) -> Option<StopReason> {
 type Subject = Driver<GroupMachine<State>>;
 
 fn start(storage: StorageClass) -> Subject {
-    let config = Config {
+    start_with(Config {
         storage,
         ..Config::default()
-    };
+    })
+}
+
+fn start_with(config: Config) -> Subject {
     let rng = ChaCha8Rng::seed_from_u64(1);
     let boot = Boot::new(GroupId::named("test"), ME, config, State::default(), rng);
     let machine = boot.build(Instant::ZERO, None).unwrap();
@@ -189,7 +192,8 @@ fn a_follower_is_ready_once_its_strong_read_completes_and_the_leader_clears_it()
     let (id, index) = (id.unwrap(), Index(1));
     let outputs = receive(&mut subject, A, Message::ReadIndexReply { id, index });
     assert!(outputs.is_empty(), "the read is internal: {outputs:?}");
-    assert!(!subject.machine.status().is_ready);
+    let status = subject.machine.status();
+    assert!(status.awaits_vote && !status.is_ready);
     receive(&mut subject, A, Message::Cleared(Intent::Starting));
     assert!(subject.machine.status().is_ready);
     receive(&mut subject, A, Message::Farewell);
@@ -247,6 +251,18 @@ fn a_durable_member_keeps_its_store_unless_it_leaves() {
         assert_eq!(subject.machine.ends_permanently(), is_permanent);
         assert_eq!(subject.machine.must_delete_store(), is_permanent);
     }
+}
+
+#[cfg(feature = "testing")]
+#[test]
+fn deliberate_bugs_are_noticed() {
+    let mut subject = start_with(Config {
+        storage: StorageClass::Durable,
+        mutant: Some(smalti_base::Mutant::StoreKeptByWhoLeft),
+        ..Config::default()
+    });
+    subject.input(Input::Leave);
+    assert!(subject.machine.ends_permanently() && !subject.machine.must_delete_store());
 }
 
 #[test]
