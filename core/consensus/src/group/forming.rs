@@ -10,6 +10,10 @@ use crate::raft::Peer;
 use crate::replica::Standing;
 use crate::{Event, Generation, Genesis, Hello, Index, Manifest, Member, Position, Term};
 
+/// The number of dead generations that a node remembers. If it remembered only one, members without
+/// a log could alternate between two dead generations forever.
+const LEFT_MAX: usize = 16;
+
 impl Group {
     /// Joins the generation of the peer that has sent `hello`, if this node belongs to none.
     ///
@@ -23,7 +27,7 @@ impl Group {
         // Members without a log must not draw each other back into a dead generation.
         let has_log = hello.leader.is_some() || hello.commit.max(hello.recovered) > Index::ZERO;
         let is_dead =
-            self.deleted.contains(&generation) || (self.left == Some(generation) && !has_log);
+            self.deleted.contains(&generation) || (self.left.contains(&generation) && !has_log);
         if self.raft.generation().is_some() || is_dead {
             return;
         }
@@ -62,7 +66,8 @@ impl Group {
         let incarnation = self.next_incarnation();
         self.become_another(now, incarnation, None);
         self.stage = Stage::Forming;
-        self.left = Some(left);
+        self.left.insert(0, left);
+        self.left.truncate(LEFT_MAX);
         self.ctx.disk.reset();
         self.raft.persist_hard_state(&mut self.ctx);
         self.introduce_anew(now);

@@ -8,7 +8,7 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::state::{Group, Stage};
-use crate::raft::Peer;
+use crate::raft::{Peer, Pulse};
 use crate::{
     Event, Index, Intent, LeadershipPreference, LeaveRefusal, Member, Message, StopReason,
     StorageClass,
@@ -30,6 +30,11 @@ impl Departure {
         let deadlines = [self.leave_by, self.stop_by].into_iter().flatten();
         deadlines.min().filter(|at| *at < Instant::FAR_FUTURE)
     }
+}
+
+/// Returns whether a connected peer responds and is not stopping.
+fn remains(peer: &Peer) -> bool {
+    peer.intent.stays() && peer.pulse != Pulse::Silent
 }
 
 impl Group {
@@ -130,8 +135,7 @@ impl Group {
             Some(leading) => {
                 let has_log = |(member, peer): (Member, &Peer)| {
                     let progress = leading.progress.get(&member);
-                    !peer.intent.stays()
-                        || progress.is_none_or(|it| it.matched >= raft.last().index)
+                    !remains(peer) || progress.is_none_or(|it| it.matched >= raft.last().index)
                 };
                 !self.has_heir() && self.members().all(has_log)
             }
@@ -142,7 +146,13 @@ impl Group {
     /// Returns whether a durable member has no reason to delay its shutdown.
     fn may_shut_down(&self) -> bool {
         let raft = &self.raft;
-        let is_present = |voter: &Member| *voter == raft.me() || self.ctx.is_connected(voter);
+        let is_present = |voter: &Member| {
+            *voter == raft.me()
+                || self
+                    .ctx
+                    .peer(voter)
+                    .is_some_and(|it| it.pulse != Pulse::Silent)
+        };
         let has_quorum = raft.configuration().is_quorum(is_present);
         // A follower waits for its leader. Any other voter waits only if a successor can be elected.
         let waits = match raft.leading() {
@@ -164,7 +174,7 @@ impl Group {
             (peer.generation.is_none() || peer.generation == self.raft.generation())
                 && peer.may_write
                 && peer.preference != LeadershipPreference::Observer
-                && peer.intent.stays()
+                && remains(peer)
         })
     }
 

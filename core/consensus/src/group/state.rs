@@ -38,8 +38,8 @@ pub(crate) struct Group {
     pub(super) ping: u64,
     /// The latest run that was heard of each voter, whether or not it is connected.
     pub(super) runs: BTreeMap<Member, Run>,
-    /// The last generation that this run has left without a successor.
-    pub(super) left: Option<Generation>,
+    /// The generations that this run has left without a successor, the latest first.
+    pub(super) left: Vec<Generation>,
     /// The generations that are known to be deleted.
     pub(super) deleted: Vec<Generation>,
     /// The claim that was last reported.
@@ -300,7 +300,7 @@ impl Group {
             contacts: BTreeMap::new(),
             ping: 1,
             runs: BTreeMap::new(),
-            left: None,
+            left: Vec::new(),
             deleted: Vec::new(),
             claim: Claim::None,
             standing: Standing::default(),
