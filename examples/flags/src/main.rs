@@ -1,19 +1,26 @@
-//! Three nodes of the service in one process.
+//! Runs three nodes of the service in one process, or one node of a deployment.
+
+mod node;
 
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use smalti::Network;
 use smalti::discovery::{Config, PeerAddr};
 use tokio::net::TcpListener;
+use tracing_subscriber::EnvFilter;
+
+type Failure = Box<dyn Error + Send + Sync>;
 
 /// Runs three nodes of a feature-flag service, each with an HTTP port and a data directory of its own, until Ctrl-C.
 #[derive(Parser)]
-#[command(name = "flags", version)]
+#[command(name = "flags", version, args_conflicts_with_subcommands = true)]
 struct Options {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// The HTTP port of the first node on loopback; the others take the next two.
     #[arg(long, default_value_t = 8_080, value_parser = clap::value_parser!(u16).range(1..=65_533))]
     port: u16,
@@ -22,11 +29,28 @@ struct Options {
     data_dir: PathBuf,
 }
 
+#[derive(Subcommand)]
+enum Command {
+    /// Run one node of a deployment
+    Node(Box<node::Options>),
+    /// Exit with code 0 if the local node is ready
+    Ready(node::Http),
+}
+
 const NODES: u16 = 3;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    match run(&Options::parse()).await {
+    let options = Options::parse();
+    let result = match options.command {
+        None => run(&options).await,
+        Some(Command::Node(options)) => {
+            start_logging();
+            node::run(*options).await
+        }
+        Some(Command::Ready(http)) => node::check_ready(&http),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("flags: {error}");
@@ -35,7 +59,16 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run(options: &Options) -> Result<(), Box<dyn Error + Send + Sync>> {
+fn start_logging() {
+    let filter = EnvFilter::try_from_env("SMALTI_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .init();
+}
+
+async fn run(options: &Options) -> Result<(), Failure> {
     let mut nodes: Vec<Network> = Vec::new();
     for number in 0..NODES {
         let first = nodes.first().map(|node| node.local().addr());
@@ -51,7 +84,7 @@ async fn run(options: &Options) -> Result<(), Box<dyn Error + Send + Sync>> {
             let service = flags::service(&node).await?;
             println!("flags at http://127.0.0.1:{port}/flags");
             axum::serve(listener, service).await?;
-            Ok::<_, Box<dyn Error + Send + Sync>>(())
+            Ok::<_, Failure>(())
         }));
     }
     smalti::select! {

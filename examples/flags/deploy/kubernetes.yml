@@ -1,0 +1,98 @@
+# The flags service on Kubernetes. This manifest has not been run on a cluster.
+#
+#   kubectl create secret generic flags --from-literal=network-secret=$(openssl rand -hex 32)
+#   kubectl apply -f kubernetes.yml
+
+# Resolves to all pods. Pods must find each other before they are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: flags-peers
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: { app: flags }
+  ports:
+    - { name: smalti, port: 4433, protocol: UDP }
+---
+# Routes clients to ready pods.
+apiVersion: v1
+kind: Service
+metadata:
+  name: flags
+spec:
+  selector: { app: flags }
+  ports:
+    - { name: http, port: 80, targetPort: http }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: flags
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app: flags }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: flags
+spec:
+  serviceName: flags-peers
+  # One pod alone has no quorum and never becomes ready, so pods must not wait for each other.
+  podManagementPolicy: Parallel
+  replicas: 3
+  selector:
+    matchLabels: { app: flags }
+  template:
+    metadata:
+      labels: { app: flags }
+    spec:
+      # Longer than the node's graceful departure window of 15 s.
+      terminationGracePeriodSeconds: 30
+      securityContext: { runAsNonRoot: true, fsGroup: 65532 }
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: { app: flags }
+      containers:
+        - name: flags
+          image: registry.example.com/smalti-flags:1
+          env:
+            - { name: SMALTI_NETWORK, value: flags }
+            - { name: SMALTI_DATA_DIR, value: /data }
+            - { name: SMALTI_BOOTSTRAP, value: "flags-peers:4433" }
+            - { name: SMALTI_BOOTSTRAP_EXPECT, value: "3" }
+            - { name: SMALTI_BOOTSTRAP_WAIT, value: "0" }
+            - name: SMALTI_NAME
+              valueFrom:
+                fieldRef: { fieldPath: metadata.name }
+            - name: SMALTI_NETWORK_SECRET
+              valueFrom:
+                secretKeyRef: { name: flags, key: network-secret }
+          ports:
+            - { name: smalti, containerPort: 4433, protocol: UDP }
+            - { name: http, containerPort: 8080 }
+            - { name: metrics, containerPort: 9464 }
+          readinessProbe:
+            httpGet: { path: /readyz, port: http }
+            periodSeconds: 2
+          # The node reads its data directory before it opens this port.
+          startupProbe:
+            httpGet: { path: /livez, port: metrics }
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: { path: /livez, port: metrics }
+          volumeMounts:
+            - { name: data, mountPath: /data }
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: { storage: 1Gi }
