@@ -8,6 +8,7 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{ArgAction, Parser};
 use smalti::discovery::{BootstrapPeer, Config};
@@ -47,6 +48,12 @@ struct Options {
         value_delimiter = ','
     )]
     peers: Vec<BootstrapPeer>,
+    /// How long to wait for members to reconnect if all bootstrap peers start without stored state
+    /// [default: 15, or 45 with a DNS name].
+    ///
+    /// Set it to 0 if the bootstrap list covers every member.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_WAIT", value_name = "SECONDS")]
+    bootstrap_wait: Option<u32>,
     /// The node's tags, separated by commas.
     #[arg(
         long,
@@ -114,6 +121,9 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
     };
     if let Some(secret) = &options.secret {
         builder = builder.with_secret_key(secret.as_str());
+    }
+    if let Some(seconds) = options.bootstrap_wait {
+        builder = builder.with_bootstrap_wait(Duration::from_secs(seconds.into()));
     }
     if let Some(name) = options.name {
         builder = builder.with_name(name);

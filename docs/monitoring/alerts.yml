@@ -28,6 +28,13 @@ groups:
           severity: warn
         annotations:
           summary: "Group {{ $labels.group }} has not been ready on {{ $labels.instance }} for 2 minutes"
+      - alert: SmaltiBootstrapPeerIsUnreachable
+        expr: max by (job, peer) (smalti_bootstrap_unreachable_seconds) > 600
+        labels:
+          severity: warn
+        annotations:
+          summary: "Bootstrap peer {{ $labels.peer }} has been unreachable for {{ $value | humanizeDuration }}"
+          description: "Start it, or remove it from the bootstrap list of every node. New groups require a majority of the list."
       - alert: SmaltiMemberFallsBehind
         expr: max by (job, group) (smalti_group_committed_index offset 1m) - on (job, group) group_right () smalti_group_applied_index > 0
         for: 1m

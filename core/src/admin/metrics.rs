@@ -3,6 +3,7 @@
 //! Each node has its own metrics: several share a process. Code on hot paths counts by atomic additions alone; all else is read when
 //! somebody asks.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
@@ -44,6 +45,8 @@ pub struct Reading {
     pub name: Option<Arc<str>>,
     /// The other nodes of the network, as far as this one knows.
     pub peers: usize,
+    /// The bootstrap peers that the node cannot reach, each with the duration of the outage.
+    pub unreachable_bootstrap_peers: BTreeMap<String, Duration>,
     /// By how much this node's clock is behind those of most others, at least. Zero where it is less than [`max_time_drift`](crate::discovery::Config::max_time_drift).
     pub clock_behind: Duration,
     /// How often peers have broken a protocol.
@@ -83,6 +86,11 @@ impl Metrics {
             peer: self.discovery.local_id(),
             name: self.discovery.me().name().map(Arc::from),
             peers: self.discovery.catalog().peers().count(),
+            unreachable_bootstrap_peers: self
+                .groups
+                .unreachable_bootstrap_peers()
+                .into_iter()
+                .collect(),
             clock_behind: self.discovery.clock_behind(),
             violations: self.violations(),
             disk_writes: self.store.as_ref().map(Store::writes),

@@ -91,9 +91,8 @@ impl Unavailable {
         match self {
             Self::Stopped(_) => "fix the cause, then restart this node",
             Self::DiskStalled(_) => "check the disk of this node, or replace the node",
-            Self::Forming(_) => {
-                "if this persists, check that all bootstrap peers are running and reachable"
-            }
+            // The message of a `Waiting` contains the specific remedy.
+            Self::Forming(_) => "if this persists, see \"Recovery and backups\" in the user guide",
             Self::QuorumLost(_) => {
                 "restart or reconnect the unreachable voters; if they are permanently lost, run \
                  `smalti group recover`"

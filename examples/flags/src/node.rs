@@ -31,6 +31,15 @@ pub(crate) struct Options {
     #[arg(long, env = "SMALTI_BOOTSTRAP", value_name = "HOST:PORT")]
     #[arg(value_delimiter = ' ', required = true)]
     bootstrap: Vec<BootstrapPeer>,
+    /// How long to wait for members to reconnect if all bootstrap peers start without stored state
+    /// [default: 15, or 45 with a DNS name].
+    ///
+    /// Set it to 0 if the bootstrap list covers every member.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_WAIT", value_name = "SECONDS")]
+    bootstrap_wait: Option<u32>,
+    /// The minimum number of bootstrap peers that must agree before a group is created.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_EXPECT", value_name = "NODES")]
+    bootstrap_expect: Option<u32>,
     /// The UDP address for traffic between nodes.
     #[arg(long, env = "SMALTI_LISTEN", default_value = "0.0.0.0:4433")]
     listen: SocketAddr,
@@ -61,6 +70,12 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
         .with_addresses([options.listen])
         .with_data_dir(options.data_dir)
         .with_prometheus_addr(options.prometheus_addr);
+    if let Some(seconds) = options.bootstrap_wait {
+        builder = builder.with_bootstrap_wait(Duration::from_secs(seconds.into()));
+    }
+    if let Some(nodes) = options.bootstrap_expect {
+        builder = builder.with_bootstrap_expect(nodes);
+    }
     if let Some(name) = options.name {
         builder = builder.with_name(name);
     }

@@ -306,6 +306,17 @@ pub(crate) struct NodeArguments {
     )]
     pub(crate) bootstrap: Vec<BootstrapPeer>,
 
+    /// How long to wait for members to reconnect if all bootstrap peers start without stored state
+    /// [default: 15, or 45 with a DNS name].
+    ///
+    /// Set it to 0 if the bootstrap list covers every member.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_WAIT", value_name = "SECONDS")]
+    pub(crate) bootstrap_wait: Option<u32>,
+
+    /// The minimum number of bootstrap peers that must agree before a group is created.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_EXPECT", value_name = "NODES")]
+    pub(crate) bootstrap_expect: Option<u32>,
+
     /// Does not look for other nodes in the local network, which a node without --bootstrap does.
     #[arg(long, env = "SMALTI_NO_AUTO_BOOTSTRAP")]
     pub(crate) no_auto_bootstrap: bool,

@@ -1,6 +1,7 @@
 //! `smalti node`: a node without an application.
 
 use smalti::discovery::Config;
+use smalti::time::Duration;
 use smalti::{Network, NetworkBuilder, standalone};
 
 use crate::args::{CommonArguments, NodeArguments};
@@ -13,6 +14,12 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
     let mut builder = configure(&arguments.common).with_discovery(config);
     if let Some(secret) = &arguments.secret {
         builder = builder.with_secret_key(secret.as_str());
+    }
+    if let Some(seconds) = arguments.bootstrap_wait {
+        builder = builder.with_bootstrap_wait(Duration::from_secs(seconds.into()));
+    }
+    if let Some(nodes) = arguments.bootstrap_expect {
+        builder = builder.with_bootstrap_expect(nodes);
     }
     if let Some(name) = arguments.name {
         builder = builder.with_name(name);

@@ -61,6 +61,7 @@ impl Collector for Collected {
             peer,
             name,
             peers,
+            unreachable_bootstrap_peers,
             clock_behind,
             violations,
             disk_writes,
@@ -86,6 +87,10 @@ impl Collector for Collected {
             "Other nodes of the network that this one knows.",
             alone,
         )?;
+        let outages = unreachable_bootstrap_peers.iter();
+        let outages = outages.map(|(peer, outage)| ([("peer", &**peer)], outage.as_secs()));
+        let help = "How long a bootstrap peer has been unreachable. Absent if it is reachable.";
+        metrics.gauge("bootstrap_unreachable_seconds", help, outages)?;
         let alone = [(no_labels(), clock_behind.as_secs())];
         let help = "Whole seconds by which most others date their entries in the future, where that is 10 or more.";
         metrics.gauge("clock_behind_seconds", help, alone)?;

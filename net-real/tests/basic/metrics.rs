@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
 use smalti::collections::{CollectionConfig, Map};
-use smalti::discovery::Config;
+use smalti::discovery::{Config, PeerAddr};
 use smalti::groups::Storage;
-use smalti::{Network, NetworkBuilder, unique_id};
+use smalti::{Network, NetworkBuilder, PeerId, unique_id};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -162,6 +162,24 @@ async fn a_node_is_ready_once_its_groups_answer() {
     drop(there);
     soon("the end", second.shutdown()).await;
     soon("the end", first.shutdown()).await;
+}
+
+#[tokio::test]
+async fn an_unreachable_bootstrap_peer_has_a_gauge() {
+    let silent = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
+    let id = PeerId::from_bytes([7; 32]);
+    let absent = PeerAddr::new(id, [silent.local_addr().unwrap()]);
+    let network = node(None).with_bootstrap(absent).build().await.unwrap();
+    let prices = Map::<u8, u8>::writer(&network, unique_id!("prices"));
+    let _prices = soon("the map", prices).await.unwrap();
+    let sample = "smalti_bootstrap_unreachable_seconds{peer=\"0707070707\"} ";
+    let reported = async {
+        while !get(&network, "/metrics").await.1.contains(sample) {
+            network.clock().sleep(Duration::from_millis(50)).await;
+        }
+    };
+    soon("the gauge", reported).await;
+    soon("the end", network.shutdown()).await;
 }
 
 #[tokio::test]
