@@ -463,14 +463,12 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         ("founding", consensus::Message::Creation(Box::new(genesis))),
         (
             "merge",
-            consensus::Message::Merge(consensus::Merge::Weight {
+            consensus::Message::Merge(consensus::Merge::Summary {
                 round: 3,
-                weight: consensus::Weight {
-                    is_established: true,
-                    commands: 5,
-                    voters: 3,
-                    generation: Generation(Digest::of("fuzz", &[b"other"])),
-                },
+                summary: Box::new(consensus::Summary::empty(Generation(Digest::of(
+                    "fuzz",
+                    &[b"other"],
+                )))),
             }),
         ),
         (

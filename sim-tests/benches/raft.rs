@@ -74,6 +74,7 @@ impl Group {
                 group: GroupId::named("bench"),
                 peer: peer(n),
                 preference: LeadershipPreference::Normal,
+                name: None,
             };
             let rng = ChaCha8Rng::seed_from_u64(n as u64);
             GroupMachine::new(now, identity, config.clone(), None, Counter::default(), rng)

@@ -81,11 +81,22 @@ pub enum Mutant {
     ClaimNotVerified,
     AppliedBehindSeal,
     ReadWhileSealed,
-    SealedWhateverItsWeight,
+    SealNotRevalidated,
     SealedForEver,
     LeavesBeforeCommit,
     LeavesThoughReopened,
-    LeavesWithLighterState,
+    LeavesWithLosingState,
+    LateWritesIgnored,
+    DurableLoserDiscarded,
+    ConflictEndsWithReopening,
+    ConflictEndsWithRecovery,
+    ReplacedWithoutBackup,
+    BackupLacksUnappliedEntries,
+    BackupNotAwaited,
+    SuccessorStartedEarlier,
+    SuccessorOfReachableMember,
+    SharedNameNotLogged,
+    DurableSuccessorByName,
     RecoveryWithoutProof,
     PromiseBroken,
     WordOfOthers,
@@ -334,8 +345,8 @@ impl Mutant {
             "no strong read is answered in a generation that has ended",
         ),
         (
-            Self::SealedWhateverItsWeight,
-            "a generation ends only for one that is heavier where the entry lies",
+            Self::SealNotRevalidated,
+            "a seal takes effect only if the generation loses at the position of the entry",
         ),
         (
             Self::SealedForEver,
@@ -350,8 +361,52 @@ impl Mutant {
             "a member that has acknowledged that its generation goes on stays in it",
         ),
         (
-            Self::LeavesWithLighterState,
-            "a member discards its state only for a heavier one",
+            Self::LeavesWithLosingState,
+            "a member discards its state only for a snapshot that wins the conflict",
+        ),
+        (
+            Self::LateWritesIgnored,
+            "a generation yields to its recovery automatically only if it has no later writes",
+        ),
+        (
+            Self::DurableLoserDiscarded,
+            "only an operator discards durable writes",
+        ),
+        (
+            Self::ConflictEndsWithReopening,
+            "a durable loser stays sealed if the winner disappears",
+        ),
+        (
+            Self::ConflictEndsWithRecovery,
+            "a durable loser stays sealed if it is recovered",
+        ),
+        (
+            Self::ReplacedWithoutBackup,
+            "a member backs up durable writes before it replaces them",
+        ),
+        (
+            Self::BackupLacksUnappliedEntries,
+            "a backup of a replaced log includes the entries that are not applied yet",
+        ),
+        (
+            Self::BackupNotAwaited,
+            "a node replaces durable state only after the backup file is durable",
+        ),
+        (
+            Self::SuccessorStartedEarlier,
+            "a successor must have started after its predecessor was last heard",
+        ),
+        (
+            Self::SuccessorOfReachableMember,
+            "a name proves nothing about a member that a participant can reach",
+        ),
+        (
+            Self::SharedNameNotLogged,
+            "a name that two members have held at the same time proves nothing",
+        ),
+        (
+            Self::DurableSuccessorByName,
+            "a name proves nothing in a durable group",
         ),
         (
             Self::RecoveryWithoutProof,

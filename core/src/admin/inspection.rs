@@ -15,7 +15,7 @@ use crate::connections::{Connections, LinkError, Listener};
 use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::metrics::GroupMetrics;
-use crate::groups::{Groups, Unavailable};
+use crate::groups::{Conflict, Groups, Unavailable};
 use crate::meters::{Direction, FunctionMetrics, Served, StreamMetrics};
 use crate::streams::Streams;
 use crate::task::Tasks;
@@ -158,6 +158,8 @@ pub struct GroupReport {
     pub is_online: bool,
     /// The voters that are silent, where too many are and the group has lost its quorum.
     pub missing: Option<Arc<[PeerId]>>,
+    /// The conflict between generations of the group that waits for an operator.
+    pub conflict: Option<Conflict>,
     /// Why the group cannot serve on that node, or `None` if it can.
     pub unavailable: Option<Unavailable>,
 }
@@ -176,6 +178,7 @@ impl From<GroupMetrics> for GroupReport {
             applied: status.applied,
             is_online: status.is_online,
             missing: status.stalled,
+            conflict: status.conflict,
             // The cause can contain a panic message, which could exceed the message size.
             unavailable: metrics.unavailable.map(|reason| match reason {
                 Unavailable::Stopped(cause) => {

@@ -19,8 +19,8 @@ use super::view::View;
 use super::when::When;
 use crate::collections::kinds::{Batch, Results, Ticket};
 use crate::groups::{
-    CommandError, DeleteError, Discarded, Executed, GroupEvent, GroupStatus, QueryError,
-    Snapshot as _,
+    CommandError, DeleteError, Discarded, Executed, Generation, GroupEvent, GroupStatus,
+    OperationRefused, QueryError, Snapshot as _,
 };
 use crate::task::events::Events;
 
@@ -232,7 +232,7 @@ impl<C: Collection> Writer<C> {
     /// of the writers that this node is connected with.
     ///
     /// Acknowledged writes that only the missing writers have are lost. Where these are alive and a majority, they go on too:
-    /// the collection exists twice then, and when both sides meet the writes of one are discarded. So call it only when you know that
+    /// the collection exists twice then, and one side loses the [conflict](GroupStatus::conflict) when they meet. So call it only when you know that
     /// the missing writers do not come back.
     ///
     /// Returns at once; [`When::generation_changed`] tells when it has happened, on every node. Nothing comes of it while the
@@ -250,6 +250,32 @@ impl<C: Collection> Writer<C> {
     /// ```
     pub fn recover(&self) {
         self.opened().recover();
+    }
+
+    /// Resolves a [conflict](GroupStatus::conflict) between two generations of a durable collection
+    /// by keeping one of them.
+    ///
+    /// **The writes of the other generation are removed from the collection**, after its members
+    /// have written backup files. Returns immediately. See
+    /// [`Group::resolve`](crate::groups::Group::resolve) for the details.
+    ///
+    /// # Errors
+    /// Fails without effect if this node knows of no conflict, or if `keep` is not part of it.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_core::collections::{Map, Writer};
+    /// use smalti_core::groups::OperationRefused;
+    ///
+    /// fn keep_active(prices: &Writer<Map<String, u64>>) -> Result<(), OperationRefused> {
+    ///     match prices.status().conflict {
+    ///         Some(conflict) => prices.resolve(conflict.active),
+    ///         None => Ok(()),
+    ///     }
+    /// }
+    /// ```
+    pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
+        self.opened().resolve(keep)
     }
 
     /// Deletes the collection and its data on all nodes. This cannot be undone.

@@ -21,8 +21,8 @@ use super::member::{Member, Shared};
 use super::view::Seen;
 use crate::collections::kinds::{Batch, Results};
 use crate::groups::{
-    CommandError, Consistency, DeleteError, Executed, GenerationChange, Group, GroupEvent,
-    GroupStatus, QueryError,
+    CommandError, Consistency, DeleteError, Executed, Generation, GenerationChange, Group,
+    GroupEvent, GroupStatus, OperationRefused, QueryError,
 };
 use crate::runtime::BoxFuture;
 use crate::task::events::Events;
@@ -275,9 +275,7 @@ impl Opened {
 
     /// Looks whether all voters can read what is to be written. One that could not would not go on, and without it the others may not either.
     async fn judge(&self, request: &Request) -> Result<(), CommandError<()>> {
-        if !self.group.begins().await {
-            return Err(CommandError::TimedOut(()));
-        }
+        self.group.begins().await?;
         let schemas = self.shared.snapshot.schemas();
         match request.values(&self.types) {
             Some((schema, values)) => self.group.judge(schema, &values, &schemas.of_others()),
@@ -353,6 +351,11 @@ impl Opened {
     /// See [`Writer::recover`](super::Writer::recover).
     pub(super) fn recover(&self) {
         self.group.recover();
+    }
+
+    /// See [`Writer::resolve`](super::Writer::resolve).
+    pub(super) fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
+        self.group.resolve(keep)
     }
 
     /// See [`Reader::leave`](super::Reader::leave).

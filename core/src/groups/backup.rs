@@ -11,7 +11,8 @@ use smalti_base::time::WallTime;
 use smalti_base::wire;
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::{
-    FrozenState, Outcome, RestoreError, RestoreOutcome, RestoreStep, StateMachine as _, Version,
+    FrozenState, Outcome, Rejection, Replaced, RestoreError, RestoreOutcome, RestoreStep,
+    StateMachine as _, Version,
 };
 use tokio::sync::oneshot;
 
@@ -54,6 +55,31 @@ struct About {
 }
 
 impl Backup {
+    /// Creates a backup from the chunks of a group's frozen state.
+    pub(super) fn new(
+        (group, name): (GroupId, &str),
+        machine: UniqueId,
+        taken: WallTime,
+        Replaced { version, mut state }: Replaced,
+    ) -> Self {
+        // The first chunk holds the command schemas of this log, which mean nothing in another.
+        state.drain(..1.min(state.len()));
+        let about = About {
+            group,
+            name: name.into(),
+            machine,
+            version,
+            taken,
+        };
+        Self { about, state }
+    }
+
+    /// Returns the name under which a node stores this backup in its data directory.
+    pub(super) fn file_name(&self) -> String {
+        let Version { generation, index } = self.about.version;
+        format!("{}-{generation}-{index}.backup", self.about.group.short())
+    }
+
     /// The group that it is of.
     #[must_use]
     pub const fn group(&self) -> GroupId {
@@ -177,8 +203,13 @@ impl Groups {
     /// [`BackupError`].
     pub async fn backup(&self, group: GroupId) -> Result<Backup, BackupError> {
         let taken = self.0.tasks.runtime().wall();
+        // A sealed generation rejects strong reads, but its state no longer changes.
+        let consistency = match self.standing(group) {
+            Some((status, _)) if status.is_sealed() => Consistency::Weak,
+            _ => Consistency::Strong,
+        };
         let (name, frozen) = self
-            .ask(group, Consistency::Strong, |(machine, version)| {
+            .ask(group, consistency, |(machine, version)| {
                 Ok((machine.signature(), machine.freeze(), version))
             })
             .await?;
@@ -187,17 +218,11 @@ impl Groups {
             frozen.chunks(CHUNK_LEN)
         });
         let unreadable = || BackupError::Unreadable("the node's log says why".to_owned());
-        let mut state = chunks.await.flatten().ok_or_else(unreadable)?;
-        // The first one has what the log knows of the types of commands: another log knows others.
-        state.drain(..1.min(state.len()));
-        let about = About {
-            group,
-            name: (*name).into(),
-            machine,
+        let state = Replaced {
+            state: chunks.await.flatten().ok_or_else(unreadable)?,
             version: version.ok_or(BackupError::NotAMember)?,
-            taken,
         };
-        Ok(Backup { about, state })
+        Ok(Backup::new((group, &name), machine, taken, state))
     }
 
     /// Puts a backup in place of the state of a group that this node is in, on all members at the same moment. **What was written since the backup was taken is
@@ -205,6 +230,9 @@ impl Groups {
     ///
     /// If the node is waiting for a group that no longer exists, the restore [creates](Self::create)
     /// the group. No member becomes ready before the backup is in place.
+    ///
+    /// The members of a durable group first write their current state to a `.backup` file in their
+    /// data directories.
     ///
     /// Gives where in the history of the group it was done. Where it is dropped before it ends, it may be done all the same.
     ///
@@ -327,6 +355,9 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
             },
             Some(Err(Outcome::GivenUp)) => {
                 Err(BackupError::Unavailable("it takes no commands".to_owned()))
+            }
+            Some(Err(Outcome::Rejected(Rejection::Conflict(conflict)))) => {
+                Err(BackupError::Unavailable(conflict.to_string()))
             }
             Some(Err(Outcome::Rejected(_) | Outcome::Discarded { .. })) => {
                 Err(BackupError::Interrupted)

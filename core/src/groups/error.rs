@@ -6,8 +6,8 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::schema;
 use smalti_consensus::keys::WriteKeyMismatch;
 use smalti_consensus::{
-    COMMAND_LEN_MAX, ConfigError, Difference, Generation, Index, Position, ReadError, StopReason,
-    StorageError,
+    COMMAND_LEN_MAX, ConfigError, Conflict, Difference, Generation, Index, Position, ReadError,
+    StopReason, StorageError,
 };
 
 /// A group cannot be joined.
@@ -196,6 +196,14 @@ pub enum CommandError<C> {
     Busy(C),
     /// This node may only read: it knows the group's write verifier, and not the key. Not sent.
     ReadOnly(C),
+    /// This node's generation is sealed until an operator [resolves](super::Group::resolve) a
+    /// conflict. Not sent.
+    Conflict {
+        /// The command.
+        command: C,
+        /// The two generations.
+        conflict: Conflict,
+    },
     /// It was given up after the group's command timeout, before it was applied. Never applied.
     TimedOut(C),
     /// The group has stopped on this node before the command was sent. Never applied.
@@ -237,6 +245,7 @@ impl<C> CommandError<C> {
             | Self::TooLong { command, .. }
             | Self::Busy(command)
             | Self::ReadOnly(command)
+            | Self::Conflict { command, .. }
             | Self::TimedOut(command)
             | Self::Discarded { command, .. }
             | Self::Stopped { command, .. }
@@ -281,6 +290,10 @@ impl<C> CommandError<C> {
             },
             Self::Busy(command) => CommandError::Busy(change(command)),
             Self::ReadOnly(command) => CommandError::ReadOnly(change(command)),
+            Self::Conflict { command, conflict } => CommandError::Conflict {
+                command: change(command),
+                conflict,
+            },
             Self::TimedOut(command) => CommandError::TimedOut(change(command)),
             Self::Stopped { command, why } => CommandError::Stopped {
                 command: change(command),
@@ -330,6 +343,7 @@ impl<C> fmt::Display for CommandError<C> {
                 f,
                 "the group existed twice, and generation {generation}, to which the command was sent, was discarded for {into}; execute it again"
             ),
+            Self::Conflict { conflict, .. } => write!(f, "the command was rejected: {conflict}"),
             Self::TimedOut(_) => f.write_str(
                 "the group did not take the command in time, and never will: is a majority of its voters up?",
             ),
@@ -360,6 +374,7 @@ impl<C> fmt::Debug for CommandError<C> {
             Self::Busy(_) => "Busy",
             Self::ReadOnly(_) => "ReadOnly",
             Self::Discarded { .. } => "Discarded",
+            Self::Conflict { .. } => "Conflict",
             Self::TimedOut(_) => "TimedOut",
             Self::Stopped { .. } => "Stopped",
             Self::Refused(_) => "Refused",
@@ -383,6 +398,10 @@ pub enum QueryError {
     /// The generation of the group that was asked was discarded for another one.
     #[error("the group existed twice, and the side that was asked was discarded; ask again")]
     Discarded,
+    /// This node's generation is sealed until an operator [resolves](super::Group::resolve) a
+    /// conflict. Weak queries still read its state.
+    #[error("the query was rejected: {0}")]
+    Conflict(Conflict),
     /// No majority confirmed in time that the leader still leads.
     #[error("no majority of the group's voters answered in time; try again")]
     TimedOut,
@@ -396,6 +415,7 @@ impl QueryError {
         match error {
             ReadError::Busy => Self::Busy,
             ReadError::Discarded => Self::Discarded,
+            ReadError::Conflict(conflict) => Self::Conflict(conflict),
             ReadError::TimedOut => Self::TimedOut,
             ReadError::Stopped => Self::Stopped(why()),
         }

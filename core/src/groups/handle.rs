@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::schema::Schema;
-use smalti_consensus::{Config, Index, Position};
+use smalti_consensus::{Config, Generation, Index, Position};
 use tracing::Instrument;
 
 use super::error::{CommandError, DeleteError, LeaveError, QueryError};
@@ -15,6 +15,7 @@ use super::generation_changes::GenerationChange;
 use super::inbox::Event;
 use super::machine::{NoOp, StateMachine};
 use super::membership::Membership;
+use super::operation::OperationRefused;
 use super::pending::{Executed, Pending, PendingMany};
 use super::query::{self, Consistency, Queried};
 use super::view::{Bonds, GroupStatus, When};
@@ -107,8 +108,8 @@ impl<M: StateMachine> Group<M> {
         )
     }
 
-    /// Completes when commands can be written, or when the group has stopped. Gives whether that was within the command timeout.
-    pub(crate) async fn begins(&self) -> bool {
+    /// See [`Membership::begins`].
+    pub(crate) async fn begins(&self) -> Result<(), CommandError<()>> {
         self.membership.begins().await
     }
 
@@ -251,7 +252,8 @@ impl<M: StateMachine> Group<M> {
     /// Has a group that [has lost its quorum](GroupEvent::Stalled) go on from what is left, without proof
     /// that the others are gone: in another generation, from the best log of the members that this
     /// node has a bond with. What only the others have is lost, and where they are alive and
-    /// together a majority there are two groups then, one of which is discarded when they meet.
+    /// together a majority there are two generations. The recovered one has the higher epoch, so it
+    /// wins the [conflict](GroupStatus::conflict) if both have new writes when they meet.
     ///
     /// Returns at once; [`GroupEvent::Recovered`] tells. Nothing comes of it where the group goes
     /// on by itself, nor on a node that [may only read](super::GroupBuilder::with_write_verifier),
@@ -259,6 +261,40 @@ impl<M: StateMachine> Group<M> {
     pub fn recover(&self) {
         // Lost only where the worker has ended.
         self.membership.tell(Event::Recover);
+    }
+
+    /// Resolves a [conflict](GroupStatus::conflict) by keeping one of its two generations.
+    ///
+    /// The kept generation accepts commands, even if it was sealed. The members of the other
+    /// generation switch to it as soon as they can reach it. **Their writes are removed from the
+    /// group.** Each of them first writes its state to a `.backup` file in its data directory,
+    /// which [`Groups::restore`](super::Groups::restore) accepts.
+    ///
+    /// Any writer of either generation can call this method. It returns immediately, and has no
+    /// effect if the kept generation has no reachable leader. Call it again if
+    /// [`GroupStatus::conflict`] is still set after a few seconds.
+    ///
+    /// # Errors
+    /// Fails without effect if this node is read-only or knows of no conflict, or if `keep` is not
+    /// part of the conflict.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_core::groups::{Group, OperationRefused};
+    ///
+    /// fn keep_active(group: &Group) -> Result<(), OperationRefused> {
+    ///     match group.status().conflict {
+    ///         Some(conflict) => group.resolve(conflict.active),
+    ///         None => Ok(()),
+    ///     }
+    /// }
+    /// ```
+    pub fn resolve(&self, keep: Generation) -> Result<(), OperationRefused> {
+        let membership = &self.membership;
+        self.status()
+            .check_resolve(keep, membership.creation.is_some())?;
+        let is_sent = membership.tell(Event::Resolve(keep));
+        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
     }
 
     /// Leaves the group permanently, and deletes this node's copy of its data.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
+use smalti_consensus::Conflict;
 use smalti_consensus::creation::Waiting;
 
 use super::view::GroupStatus;
@@ -37,6 +38,8 @@ pub enum Unavailable {
     Forming(Option<Waiting>),
     /// The node cannot reach a majority of the voters. These voters are unreachable.
     QuorumLost(Arc<[PeerId]>),
+    /// The node's generation has lost this conflict, and is sealed until an operator resolves it.
+    Conflict(Conflict),
     /// The node knows no leader, usually because an election is in progress.
     NoLeader,
     /// The node follows a leader, but has not applied all acknowledged writes yet.
@@ -57,6 +60,9 @@ impl Unavailable {
         }
         if let Some(unreachable) = &status.stalled {
             return Some(Self::QuorumLost(unreachable.clone()));
+        }
+        if let Some(conflict) = status.conflict.filter(|_| status.is_sealed()) {
+            return Some(Self::Conflict(conflict));
         }
         if status.generation.is_none() || status.waiting.is_some() {
             return Some(Self::Forming(status.waiting.clone()));
@@ -79,6 +85,7 @@ impl Unavailable {
             Self::DiskStalled(_) => "disk_stalled",
             Self::Forming(_) => "forming",
             Self::QuorumLost(_) => "quorum_lost",
+            Self::Conflict(_) => "conflict",
             Self::NoLeader => "no_leader",
             Self::CatchingUp => "catching_up",
             Self::AwaitingVote => "awaiting_vote",
@@ -96,6 +103,9 @@ impl Unavailable {
             Self::QuorumLost(_) => {
                 "restart or reconnect the unreachable voters; if they are permanently lost, run \
                  `smalti group recover`"
+            }
+            Self::Conflict(_) => {
+                "choose a generation with `smalti group resolve GROUP --keep GENERATION`"
             }
             Self::NoLeader => "if this persists, check the network and the load of the voters",
             Self::CatchingUp | Self::AwaitingVote => {
@@ -119,6 +129,11 @@ impl fmt::Display for Unavailable {
                 let voters: Vec<String> = voters.iter().map(PeerId::short).collect();
                 write!(f, "quorum lost: cannot reach {}", voters.join(", "))
             }
+            Self::Conflict(Conflict { sealed, active }) => write!(
+                f,
+                "conflict: generation {sealed} is sealed, because it and the active generation \
+                 {active} have different writes"
+            ),
             Self::NoLeader => f.write_str("no leader"),
             Self::CatchingUp => f.write_str("catching up"),
             Self::AwaitingVote => f.write_str("waiting to become a voter"),

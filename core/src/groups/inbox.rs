@@ -8,7 +8,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_consensus::bonds::Refusal;
 use smalti_consensus::creation::GroupOutput;
-use smalti_consensus::{Commands, LeaveRefusal, StorageError, WriteId};
+use smalti_consensus::{Commands, Generation, LeaveRefusal, StorageError, WriteId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Outcomes;
@@ -57,6 +57,8 @@ pub(super) enum Event {
     Remove(PeerId),
     /// A group that has lost its quorum is to go on from what is left.
     Recover,
+    /// An operator keeps this generation of a conflict.
+    Resolve(Generation),
     /// The node leaves the group permanently. The sender is used only if the request is refused.
     Leave(oneshot::Sender<LeaveRefusal>),
     /// Somebody waits until the node may be stopped.

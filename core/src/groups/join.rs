@@ -8,7 +8,9 @@ use smalti_base::time::Duration;
 use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, Generation, Identity, Recovered, RestoreError, StorageClass};
+use smalti_consensus::{
+    Config, Generation, Identity, LocalName, NodeName, Recovered, RestoreError, StorageClass,
+};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 
 use super::erased::Erased;
@@ -17,7 +19,7 @@ use super::inbox::{Event, Mailbox, MessageBytes};
 use super::membership::{BUDGET, Membership};
 use super::registry::{Groups, Joined};
 use super::view::GroupStatus;
-use super::worker::{Ended, Parts, Worker};
+use super::worker::{Backups, Ended, Parts, Worker};
 use crate::meters::GroupMeter;
 use crate::runtime::BoxFuture;
 use crate::store::GroupStore;
@@ -95,6 +97,7 @@ impl Joining {
             gate,
             creation: node.creation.clone(),
             store,
+            backups: Backups::new(registration.name.clone(), node.skipped.disk().await),
             status: registration.status.clone(),
             meter: registration.meter.clone(),
             notices: broadcast::channel(BACKLOG).0,
@@ -201,6 +204,10 @@ impl Joining {
             group,
             peer: node.local,
             preference: state.leadership_preference(),
+            name: node.name.as_deref().map(|name| LocalName {
+                name: NodeName::of(name),
+                since: node.started_at,
+            }),
         };
         if let Some(generation) = recovered.as_ref().and_then(|it| it.hard_state.generation) {
             state = state.skipping(node.skipped.of(group, generation).await);

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::calls::Outcomes;
 use super::commands::Writer;
 use super::creation::Creation;
-use super::error::{DeleteError, LeaveError, Stopped};
+use super::error::{CommandError, DeleteError, LeaveError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChanges;
 use super::inbox::Event;
@@ -62,19 +62,29 @@ impl Membership {
         self.events.send(event).is_ok()
     }
 
-    /// Completes when commands can be written, or when the group has stopped. Gives whether that was within the command timeout.
-    pub(super) async fn begins(&self) -> bool {
+    /// Waits until commands can be encoded for the voters, or the group has stopped.
+    ///
+    /// # Errors
+    /// Fails after the command timeout, or if the generation is sealed.
+    pub(super) async fn begins(&self) -> Result<(), CommandError<()>> {
         if self.knows_voters.load(Ordering::Relaxed) {
-            return true;
+            return Ok(());
         }
         let mut edge = Edge::new(self.status.clone());
-        let has_begun = |it: &GroupStatus| it.is_online || it.awaits_vote || it.stopped.is_some();
-        let online = poll_fn(|cx| edge.poll(cx, has_begun));
+        let is_settled = |it: &GroupStatus| {
+            it.is_online || it.awaits_vote || it.stopped.is_some() || it.is_sealed()
+        };
+        let settled = poll_fn(|cx| edge.poll(cx, is_settled));
         let limit = self.command_timeout;
-        let is_in_time = self.tasks.timeout(limit, "group online", online).await;
-        self.knows_voters
-            .fetch_or(is_in_time.is_some(), Ordering::Relaxed);
-        is_in_time.is_some()
+        let in_time = self.tasks.timeout(limit, "group online", settled).await;
+        in_time.ok_or(CommandError::TimedOut(()))?;
+        let status = self.status.get();
+        if let Some(conflict) = status.conflict.filter(|_| status.is_sealed()) {
+            let command = ();
+            return Err(CommandError::Conflict { command, conflict });
+        }
+        self.knows_voters.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Sends commands that count for `cost`, once the budget allows it. `None`: the group has

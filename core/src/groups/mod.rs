@@ -78,7 +78,7 @@ pub use smalti_consensus::bonds::{BondState, Config as BondsConfig, Refusal};
 pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
 pub use smalti_consensus::{
-    ApplyContext, Config as ConsensusConfig, ConfigError, Difference, Generation, Index,
+    ApplyContext, Config as ConsensusConfig, ConfigError, Conflict, Difference, Generation, Index,
     LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, Term,
     Version,
 };

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
-use smalti_consensus::Position;
+use smalti_consensus::{Generation, Position};
 
 /// An order of an operator to a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +15,9 @@ pub enum Operation {
     /// The group has lost its quorum, and goes on from what the members have that the node is connected with. **What only the missing voters have is lost.**
     /// See [`Group::recover`](super::Group::recover).
     Recover,
+    /// Keeps this generation of a [conflict](super::GroupStatus::conflict). **The writes of the other
+    /// generation are removed from the group.** See [`Group::resolve`](super::Group::resolve).
+    Resolve(Generation),
     /// The group has stopped, since the state machine panics at this entry: the node passes it over from its next start on. What is in
     /// the entry is refused; none of it was acknowledged. **Every member must do it.** See
     /// [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
@@ -53,6 +56,12 @@ pub enum OperationRefused {
     /// The group goes on by itself.
     #[error("the group has its quorum and goes on by itself")]
     HasQuorum,
+    /// The node knows of no conflict between generations of the group.
+    #[error("the node knows of no conflict in the group")]
+    NoConflict,
+    /// The generation to keep is not one of the two generations in conflict.
+    #[error("the generation to keep is not part of the conflict")]
+    NotInConflict,
     /// The command reads, replaces or deletes all data, which requires a named operator.
     #[error(
         "backup, restore and delete require an operator that the node names with with_operators; pass its key with --operator-secret"

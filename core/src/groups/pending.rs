@@ -119,6 +119,10 @@ fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
             Rejection::TooLong { len, .. } => CommandError::TooLong { command: (), len },
             Rejection::Busy { .. } => CommandError::Busy(()),
             Rejection::ReadOnly => CommandError::ReadOnly(()),
+            Rejection::Conflict(conflict) => CommandError::Conflict {
+                command: (),
+                conflict,
+            },
             Rejection::Stopped => CommandError::Stopped {
                 command: (),
                 why: group.why_stopped(),
@@ -158,8 +162,8 @@ impl<M: StateMachine> Pending<M> {
         group: &Arc<Membership>,
         command: M::Command,
     ) -> Result<Self, CommandError<M::Command>> {
-        if !group.begins().await {
-            return Err(CommandError::TimedOut(command));
+        if let Err(error) = group.begins().await {
+            return Err(error.map(|()| command));
         }
         let mut commands = group.writer.builder();
         let cost = match encode(&command, &group.writer, &mut commands) {
@@ -235,7 +239,7 @@ impl<M: StateMachine> PendingMany<M> {
         group: &Arc<Membership>,
         commands: impl IntoIterator<Item = M::Command>,
     ) -> Self {
-        let is_in_time = group.begins().await;
+        let begun = group.begins().await;
         let commands = commands.into_iter();
         let count = commands.size_hint().0;
         let mut pending = Self {
@@ -249,10 +253,9 @@ impl<M: StateMachine> PendingMany<M> {
         };
         let (mut encoded, mut cost) = (group.writer.builder(), 0);
         for command in commands {
-            let written = match is_in_time {
-                true => encode(&command, &group.writer, &mut encoded),
-                false => Err(CommandError::TimedOut(())),
-            };
+            let written = begun
+                .clone()
+                .and_then(|()| encode(&command, &group.writer, &mut encoded));
             match written {
                 Ok(of_command) => cost += of_command,
                 Err(error) => request.refused.push((request.commands.len(), error)),

@@ -8,7 +8,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::{Generation, Position, bonds};
 use smalti_discovery::{Catalog, GroupInfo, LocalChange, Selection};
@@ -52,6 +52,7 @@ pub(super) struct Shared {
     pub(super) store: Option<Store>,
     pub(super) skipped: SkippedEntries,
     pub(super) departure_window: Duration,
+    pub(super) started_at: Instant,
     members: Mutex<BTreeMap<GroupId, Joined>>,
     /// Told when a group was added.
     added: Notify,
@@ -119,6 +120,7 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
         store: foundation.store,
         skipped: foundation.skipped,
         departure_window: foundation.departure_window,
+        started_at: tasks.runtime().now(),
         members: Mutex::default(),
         added: Notify::new(),
         shutdown: CancellationToken::new(),
@@ -257,6 +259,10 @@ impl Groups {
             Operation::Recover if !joined.may_write => return Err(OperationRefused::ReadOnly),
             Operation::Recover if status.stalled.is_some() => Event::Recover,
             Operation::Recover => return Err(OperationRefused::HasQuorum),
+            Operation::Resolve(keep) => {
+                status.check_resolve(keep, joined.may_write)?;
+                Event::Resolve(keep)
+            }
             Operation::Skip(wanted) => {
                 let is_reached = match status.stopped {
                     Some(Stopped::Poisoned { entry, .. }) => entry == wanted,

@@ -88,6 +88,11 @@ impl SkippedEntries {
         is_written
     }
 
+    /// Returns the data directory, unless the node has none or has released it.
+    pub(super) async fn disk(&self) -> Option<Arc<dyn Disk>> {
+        self.kept.lock().await.disk.clone()
+    }
+
     /// Lets go of the data directory.
     pub(super) async fn close(&self) {
         self.kept.lock().await.disk = None;

@@ -10,11 +10,12 @@ use std::task::{Context, Poll};
 use smalti_base::id::PeerId;
 use smalti_consensus::bonds::{BondInfo, BondState};
 use smalti_consensus::creation::Waiting;
-use smalti_consensus::{Generation, Index, Position, Role, Status, Term, Version};
+use smalti_consensus::{Conflict, Generation, Index, Position, Role, Status, Term, Version};
 use tokio::sync::mpsc;
 
 use super::error::Stopped;
 use super::inbox::Event;
+use super::operation::OperationRefused;
 use crate::task::watched::{Edge, Watched};
 
 /// Entries of a log that follow each other.
@@ -61,6 +62,10 @@ pub struct GroupStatus {
     pub release: u16,
     /// The peers that are waited for, where the group [has lost its quorum](super::GroupEvent::Stalled).
     pub stalled: Option<Arc<[PeerId]>>,
+    /// The conflict between two generations of a durable group that waits for
+    /// [`resolve`](super::Group::resolve). Members of the active generation report it only while
+    /// they are connected to a member of the sealed generation.
+    pub conflict: Option<Conflict>,
     /// The leader has said that this node may be stopped now. See [`When::safe_to_stop`].
     pub may_stop: bool,
     /// Why the node can neither join nor create the group, or why its generation is not confirmed.
@@ -87,6 +92,7 @@ impl GroupStatus {
             generation_changes: 0,
             release: 0,
             stalled: None,
+            conflict: None,
             may_stop: false,
             waiting: None,
             stopped: None,
@@ -119,6 +125,7 @@ impl GroupStatus {
             release: status.release,
             stalled: (status.stalled)
                 .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
+            conflict: status.conflict,
             may_stop: status.may_stop,
             waiting,
             stopped: None,
@@ -133,6 +140,7 @@ impl GroupStatus {
             is_online: false,
             awaits_vote: false,
             stalled: None,
+            conflict: None,
             may_stop: false,
             waiting: None,
             stopped: Some(why),
@@ -151,6 +159,41 @@ impl GroupStatus {
     #[must_use]
     pub const fn has_quorum(&self) -> bool {
         self.leader.is_some() && self.stalled.is_none()
+    }
+
+    /// Returns whether this node belongs to the sealed generation of a
+    /// [conflict](Self::conflict), and therefore rejects commands and strong queries.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.conflict
+            .is_some_and(|it| Some(it.sealed) == self.generation)
+    }
+
+    /// Checks that this node can resolve its conflict in favor of `keep`.
+    pub(super) fn check_resolve(
+        &self,
+        keep: Generation,
+        may_write: bool,
+    ) -> Result<(), OperationRefused> {
+        if !may_write {
+            return Err(OperationRefused::ReadOnly);
+        }
+        let conflict = self.conflict.ok_or(OperationRefused::NoConflict)?;
+        let discard = conflict.other_than(keep);
+        discard.map(drop).ok_or(OperationRefused::NotInConflict)
+    }
+
+    /// Logs the conflict if it has changed since the status `before`.
+    pub(super) fn log_conflict(&self, before: &Self, group: &str) {
+        match self.conflict {
+            unchanged if unchanged == before.conflict => {}
+            Some(conflict) if self.is_sealed() => {
+                tracing::error!(group, %conflict, "lost a conflict, rejecting commands");
+            }
+            Some(conflict) => tracing::warn!(group, %conflict, "another generation is sealed"),
+            None if before.is_sealed() => tracing::info!(group, "conflict resolved"),
+            None => {}
+        }
     }
 
     /// Whether the node leads.

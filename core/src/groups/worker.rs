@@ -1,5 +1,6 @@
 //! Runs a group's machine on a node.
 
+mod backups;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,12 +15,14 @@ use smalti_consensus as consensus;
 use smalti_consensus::creation::{GroupInput, GroupOutput};
 use smalti_consensus::group::{Former, GroupMachine};
 use smalti_consensus::{
-    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Version,
-    WriteId,
+    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Replaced,
+    StateMachine as _, StorageError, Version, Write, WriteId,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+pub(super) use self::backups::Backups;
+use super::backup::Backup;
 use super::calls::{Calls, Outcomes};
 use super::commands::Writer;
 use super::creation::Creation;
@@ -61,6 +64,7 @@ pub(super) struct Parts {
     pub(super) gate: Option<Gate>,
     pub(super) creation: Creation,
     pub(super) store: Option<GroupStore>,
+    pub(super) backups: Backups,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) meter: Arc<GroupMeter>,
     pub(super) notices: broadcast::Sender<GroupEvent>,
@@ -156,6 +160,7 @@ impl Worker {
                     self.shut_down();
                 },
                 _ = timer.until(deadline) => self.due(),
+                result = parts.backups.finished() => self.backed_up(result),
                 taken = parts.events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
                     // The handles' and the bonds' senders are gone only after `closing` was
                     // cancelled.
@@ -280,6 +285,7 @@ impl Worker {
             Event::TransferLeadership => Input::TransferLeadership,
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
+            Event::Resolve(keep) => Input::Resolve(keep),
             Event::AskToStop => Input::AskToStop,
             Event::Leave(refusal) => {
                 self.leavers.push(refusal);
@@ -391,6 +397,7 @@ impl Worker {
             if status.is_leader() && !self.shown.is_leader() {
                 tracing::debug!(group = %self.parts.group.short(), term = status.term.0, "this node leads the group");
             }
+            status.log_conflict(&self.shown, &self.parts.backups.name);
             if status.stalled != self.shown.stalled {
                 // They may have left the group for good, which each of them can say, or be named in the
                 // catalog as members no longer for another reason.
@@ -422,20 +429,8 @@ impl Worker {
     fn carry_out(&mut self, output: Output) {
         match output {
             Output::Send(peer, envelope) => self.send(peer, &envelope),
-            Output::Persist(id, write) => match &self.parts.store {
-                Some(store) => {
-                    self.written = id;
-                    store.write(id, write);
-                    // A crash takes back what the store has not made durable yet.
-                    if mutant!(self.config(), WriteTakenForDurable) {
-                        let now = self.now();
-                        self.parts.machine.handle(now, Input::Persisted(id));
-                    }
-                }
-                // A volatile member writes nothing, and a durable one is not started without a
-                // store.
-                None => debug_assert!(false, "a member without a store has written {write:?}"),
-            },
+            Output::Persist(id, write) => self.persist(id, write),
+            Output::Backup(replaced) => self.back_up(*replaced),
             Output::Ended(call, outcome) => {
                 let outcome = self.as_told(outcome);
                 if let Some((sent, count)) = self.calls.ended(call, outcome) {
@@ -472,6 +467,45 @@ impl Worker {
             Output::Stopped(reason) => {
                 self.stopped.get_or_insert(reason.into());
             }
+        }
+    }
+
+    fn persist(&mut self, id: WriteId, write: Box<Write>) {
+        // This write may remove the state that the backup is meant to preserve.
+        if self.parts.backups.is_pending() && !mutant!(self.config(), BackupNotAwaited) {
+            self.parts.backups.hold(id, write);
+            return;
+        }
+        let Some(store) = &self.parts.store else {
+            // A volatile member writes nothing, and a durable one is not started without a store.
+            debug_assert!(false, "a member without a store has written {write:?}");
+            return;
+        };
+        self.written = id;
+        store.write(id, write);
+        // A crash takes back what the store has not made durable yet.
+        if mutant!(self.config(), WriteTakenForDurable) {
+            let now = self.now();
+            self.parts.machine.handle(now, Input::Persisted(id));
+        }
+    }
+
+    fn back_up(&mut self, replaced: Replaced) {
+        let parts = &mut self.parts;
+        let (runtime, machine) = (parts.tasks.runtime(), parts.machine.state().signature());
+        let group = (parts.group, &*parts.backups.name);
+        let backup = Backup::new(group, machine, runtime.wall(), replaced);
+        parts.backups.start(&**runtime, backup);
+    }
+
+    fn backed_up(&mut self, result: Result<Vec<(WriteId, Box<Write>)>, StorageError>) {
+        match result {
+            Ok(held) => {
+                for (id, write) in held {
+                    self.persist(id, write);
+                }
+            }
+            Err(error) => self.handle(self.now(), Event::Stored(Err(error))),
         }
     }
 

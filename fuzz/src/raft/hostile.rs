@@ -8,10 +8,11 @@ use smalti_base::wire::{decode, encode};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Batch, Certificate, Commands, CommandsBuilder,
-    Configuration, Entry, Envelope, Generation, Genesis, Hello, Index, Inquiry, Intent, Kept,
-    LeadershipPreference, Manifest, Member, Merge, Message, Offer, Owner, Part, Payload, Position,
-    RecoveryPromise, Relay, Remains, Rules, Run, Runs, Seal, Sequence, SessionId, Status,
-    StorageClass, Term, Terms, Vote, VoteRequest, VoterChange, Weight,
+    Configuration, Entry, Envelope, Forced, Generation, Genesis, Hello, Index, Inquiry, Intent,
+    Kept, LastWrite, LeadershipPreference, Manifest, Member, Merge, Message, NodeName, Offer,
+    Owner, Part, Payload, Position, RecoveryPromise, Relay, Remains, Rules, Run, Runs, Seal,
+    Sequence, SessionId, Status, StorageClass, Summary, Term, Terms, Vote, VoteRequest,
+    VoterChange, Winner,
 };
 
 use super::group::Group;
@@ -331,7 +332,13 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
                 return creation;
             }
         }
-        match self.script.below(12) {
+        match self.script.below(15) {
+            12 => Payload::Resolved {
+                discard: self.known_generation(),
+                epoch: self.number(1) as u32,
+            },
+            13 => Payload::Established,
+            14 => Payload::SharedName(self.name()),
             0 => Payload::Genesis(Box::new(self.genesis())),
             1 => Payload::Configuration(self.configuration()),
             2 => Payload::Open(Owner {
@@ -346,7 +353,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             6 => Payload::SnapshotPoint,
             11 => Payload::Rules(self.rules()),
             7 | 8 => Payload::Sealed {
-                target: self.weight(),
+                target: self.summary(),
             },
             9 | 10 => Payload::Reopened {
                 seal: self.position(),
@@ -400,6 +407,13 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             sealed: self.chance(16).then(|| self.seal()),
             commit: self.index(),
             succeeds: self.chance(8).then(|| self.known_generation()),
+            winner: self.chance(8).then(|| Winner {
+                generation: self.known_generation(),
+                epoch: self.number(1) as u32,
+            }),
+            name: self
+                .chance(4)
+                .then(|| (self.name(), Duration::from_secs(self.number(2)))),
         }
     }
 
@@ -408,18 +422,28 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         ours.unwrap_or_else(|| self.generation())
     }
 
-    fn weight(&mut self) -> Weight {
-        Weight {
+    fn summary(&mut self) -> Box<Summary> {
+        Box::new(Summary {
+            epoch: self.number(1) as u32,
             is_established: self.chance(2),
-            commands: self.number(3),
-            voters: self.number(1) as u32,
-            generation: self.known_generation(),
-        }
+            last_write: self.position(),
+            inherited: self.chance(4).then(|| LastWrite {
+                generation: self.known_generation(),
+                at: self.position(),
+            }),
+            overrules: self.chance(4).then(|| self.known_generation()),
+            ..Summary::empty(self.known_generation())
+        })
+    }
+
+    fn name(&mut self) -> NodeName {
+        NodeName::of(&self.script.below(2).to_string())
     }
 
     fn seal(&mut self) -> Seal {
         Seal {
-            weight: self.weight(),
+            summary: *self.summary(),
+            commands: self.number(3),
             into: self.known_generation(),
             at: self.position(),
         }
@@ -439,7 +463,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             of,
             round,
             floor: self.position(),
-            is_ordered: self.chance(4),
+            forced: self.chance(4).then_some(Forced::Operator),
             promise: self.chance(4).then(|| RecoveryPromise {
                 participants: self.members().into_iter().collect(),
                 gone: self.members().into_iter().collect(),
@@ -471,9 +495,14 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         let round = self.number(1);
         match self.script.below(4) {
             0 => Merge::Ask { round },
-            _ => Merge::Weight {
+            1 => Merge::Resolve {
+                keep: self.known_generation(),
+                discard: self.known_generation(),
+                epoch: self.number(1) as u32,
+            },
+            _ => Merge::Summary {
                 round,
-                weight: self.weight(),
+                summary: self.summary(),
             },
         }
     }
@@ -668,10 +697,10 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             | Message::Gone { .. }
             | Message::Manifest(_)
             | Message::Chunk { .. }
-            | Message::Merge(Merge::Weight { .. }) => return None,
-            Message::Merge(Merge::Ask { round }) => Message::Merge(Merge::Weight {
+            | Message::Merge(Merge::Summary { .. } | Merge::Resolve { .. }) => return None,
+            Message::Merge(Merge::Ask { round }) => Message::Merge(Merge::Summary {
                 round: *round,
-                weight: self.weight(),
+                summary: self.summary(),
             }),
             Message::FetchState { .. } => Message::Manifest(Some(Box::new(self.manifest()))),
             Message::Recovery(recover) => match &**recover {
@@ -775,7 +804,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             29 => Message::MayStop,
             30 => self.sleep(),
             26 => Message::FetchState {
-                above: self.chance(2).then(|| self.weight()),
+                above: self.chance(2).then(|| self.summary()),
             },
             _ => Message::NotLeader {
                 term: self.term(),

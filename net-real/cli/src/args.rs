@@ -129,6 +129,20 @@ pub(crate) enum GroupCommand {
     },
     /// Has a group go on that has lost its quorum for good, from what is left. ACKNOWLEDGED WRITES CAN BE LOST.
     Recover(OperatorArguments),
+    /// Resolve a conflict by keeping one of two generations
+    ///
+    /// The writes of the other generation are removed from the group. Each of its members first
+    /// writes a backup file to its data directory. `smalti inspect` shows both generations.
+    ///
+    /// Example: smalti group resolve orders --keep 4be1c07a52
+    Resolve {
+        #[command(flatten)]
+        arguments: OperatorArguments,
+
+        /// The id of the generation to keep, or a prefix of the id.
+        #[arg(long, env = "SMALTI_KEEP", value_name = "GENERATION")]
+        keep: String,
+    },
     /// Has the members pass over an entry of the log at which the state machine panics on every node. Start the nodes anew afterwards.
     Skip {
         #[command(flatten)]
@@ -165,6 +179,7 @@ impl GroupCommand {
         match self {
             Self::Transfer(arguments)
             | Self::Recover(arguments)
+            | Self::Resolve { arguments, .. }
             | Self::Remove { arguments, .. }
             | Self::Skip { arguments, .. }
             | Self::Backup { arguments, .. }
@@ -177,6 +192,7 @@ impl GroupCommand {
             Self::Transfer(arguments) => (arguments, Action::Transfer),
             Self::Remove { arguments, peer } => (arguments, Action::Remove(peer)),
             Self::Recover(arguments) => (arguments, Action::Recover),
+            Self::Resolve { arguments, keep } => (arguments, Action::Resolve(keep)),
             Self::Skip { arguments, entry } => (arguments, Action::Skip(entry)),
             Self::Backup { arguments, file } => (arguments, Action::Backup(file)),
             Self::Restore { arguments, file } => (arguments, Action::Restore(file)),

@@ -164,7 +164,7 @@ fn encode_functions(metrics: &mut Writer<'_, '_>, functions: &[FunctionMetrics])
 type OfGroup<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
 
 fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
-    let gauges: [OfGroup<u64>; 9] = [
+    let gauges: [OfGroup<u64>; 10] = [
         ("group_leads", "1 where this node leads the group.", |it| {
             it.status.is_leader().into()
         }),
@@ -177,6 +177,11 @@ fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::
             "group_has_quorum",
             "1 if this node knows a leader and has not detected a loss of quorum.",
             |it| it.status.has_quorum().into(),
+        ),
+        (
+            "group_conflict",
+            "1 if this node knows of a conflict between generations that waits for an operator.",
+            |it| it.status.conflict.is_some().into(),
         ),
         (
             "group_ready",

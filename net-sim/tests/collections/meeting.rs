@@ -8,12 +8,9 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
-use smalti_core::collections::{
-    CollectionConfig, Conflict, GenerationChangeCause, Map, MapChange, Version,
-};
-use smalti_core::discovery::PeerAddr;
-use smalti_core::groups::{CreationRule, GroupEvent};
-use smalti_sim::{AppResult, Simulation};
+use smalti_core::collections::{Conflict, GenerationChangeCause, Map, MapChange, Version};
+use smalti_core::groups::GroupEvent;
+use smalti_sim::{AppResult, Control, Simulation};
 use tokio::time::{sleep, timeout};
 
 use crate::stay;
@@ -24,14 +21,19 @@ const AFTER: u32 = 100;
 
 type Numbers = Map<u32, u32>;
 
-/// Each part of the network creates the collection for itself.
-fn of_parts() -> CollectionConfig {
-    CollectionConfig::default().with_creation(CreationRule::MayLoseWrites)
+/// Partitions "a" from the other hosts, and lets "a" create the older generation. `done` counts
+/// the writers that have finished.
+async fn split(control: &Control, others: &[&'static str], done: &Cell<u32>) {
+    control.partition("a", others.to_vec());
+    control.pause(others.to_vec());
+    control.wait_until(|| done.get() == 1).await;
+    control.resume(others.to_vec());
+    control.wait_until(|| done.get() == 2).await;
 }
 
 /// Writes so many keys with this value, and notes that it has.
 async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> AppResult {
-    let map = Numbers::online_writer_with_config(&network, ID, of_parts()).await?;
+    let map = Numbers::online_writer(&network, ID).await?;
     for key in 0..keys {
         map.insert(key, value).await?;
     }
@@ -52,7 +54,7 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
 
 /// Follows a map from its beginning in a generation that is discarded, into the one that goes on.
 async fn follow(network: Network) -> AppResult {
-    let map = Numbers::online_reader_with_config(&network, ID, of_parts()).await?;
+    let map = Numbers::online_reader(&network, ID).await?;
     let mut changes = map.changes(None);
     let (mut at, mut told) = (None::<Version>, Vec::new());
     let lagged = loop {
@@ -107,20 +109,14 @@ fn who_follows_a_generation_that_is_discarded_is_told_and_goes_on_in_the_other()
         move |network| write(network, keys, value, done.clone())
     };
     let simulation = Simulation::new(151)
+        .without_bootstrap()
         .service("a", writer(5, 1))
-        .service("c", writer(2, 2));
-    // Those at the right find each other without the first host of all.
-    let right = PeerAddr::new(simulation.peer_id("c"), simulation.address("c"));
-    let simulation = simulation.host_with(
-        "d",
-        move |builder| builder.with_bootstrap(right.clone()),
-        follow,
-    );
+        .service("c", writer(2, 2))
+        .host("d", follow);
     let simulation = simulation.script(move |control| {
         let done = done.clone();
         async move {
-            control.partition("a", ["c", "d"]);
-            control.wait_until(|| done.get() == 2).await;
+            split(&control, &["c", "d"], &done).await;
             // The reader comes to what was written at its side.
             control.sleep(Duration::from_secs(10)).await;
             control.repair_all();
@@ -131,7 +127,7 @@ fn who_follows_a_generation_that_is_discarded_is_told_and_goes_on_in_the_other()
 
 /// Writes entries at the side that is discarded, and writes them again when both sides have met.
 async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
-    let map = Numbers::online_writer_with_config(&network, ID, of_parts()).await?;
+    let map = Numbers::online_writer(&network, ID).await?;
     map.extend([(0, 1), (1, 2), (AFTER, 2)]).await?;
     let changed = map.when().generation_changed();
     done.set(done.get() + 1);
@@ -159,10 +155,11 @@ fn what_was_discarded_is_written_again_where_nothing_else_is_there() {
     let has_all: Rc<Cell<bool>> = Rc::default();
     let (written, seen) = (done.clone(), has_all.clone());
     let simulation = Simulation::new(152)
+        .without_bootstrap()
         .service("a", move |network| {
             let (done, has_all) = (written.clone(), seen.clone());
             async move {
-                let map = Numbers::online_writer_with_config(&network, ID, of_parts()).await?;
+                let map = Numbers::online_writer(&network, ID).await?;
                 for key in 0..5 {
                     map.insert(key, 1).await?;
                 }
@@ -185,8 +182,7 @@ fn what_was_discarded_is_written_again_where_nothing_else_is_there() {
     let simulation = simulation.script(move |control| {
         let (done, has_all) = (done.clone(), has_all.clone());
         async move {
-            control.partition("a", ["c"]);
-            control.wait_until(|| done.get() == 2).await;
+            split(&control, &["c"], &done).await;
             control.repair_all();
             control.wait_until(|| has_all.get()).await;
         }

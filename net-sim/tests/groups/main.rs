@@ -8,6 +8,7 @@
 mod backups;
 mod bonds;
 mod by_address;
+mod conflicts;
 mod crash_loop;
 mod diverging;
 mod failover;
@@ -22,4 +23,5 @@ mod meeting;
 mod operators;
 mod recovering;
 mod splits;
+mod successors;
 mod voters;

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_core::discovery::PeerAddr;
-use smalti_core::groups::{CommandError, Discarded, GenerationChange, Serialized, Storage};
+use smalti_core::groups::{CommandError, Discarded, GenerationChange, Serialized};
 use smalti_core::{Network, Weak};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::{Line, Notes, config_of_parts, join_with};
+use crate::journal::{Line, Notes, join};
 
 /// What a host was told of the generation of the group that it had belonged to: its state, and how it stands.
 type Told = Rc<RefCell<Vec<(&'static str, Vec<Line>, Discarded)>>>;
@@ -25,7 +24,7 @@ async fn live(
     notes: Notes,
     told: Told,
 ) -> AppResult {
-    let group = join_with(&network, Storage::InMemory, config_of_parts()).await?;
+    let group = join(&network).await?;
     let mut passed = group.when().generation_changed();
     let mut written = 0;
     loop {
@@ -71,22 +70,14 @@ fn meet(
     right: &[(&'static str, u32)],
 ) -> (BTreeSet<Line>, BTreeSet<Line>, Told) {
     let (notes, told) = (Notes::default(), Told::default());
-    let mut simulation = Simulation::new(seed).duration(Duration::from_secs(180));
+    let simulation = Simulation::new(seed).without_bootstrap();
+    let mut simulation = simulation.duration(Duration::from_secs(180));
     let hosts: Vec<_> = left.iter().chain(right).copied().collect();
-    let mut second: Option<PeerAddr> = None;
-    for (place, (name, lines)) in hosts.iter().copied().enumerate() {
+    for (name, lines) in hosts.iter().copied() {
         let (notes, told) = (notes.clone(), told.clone());
-        // Those at the right find each other without the first host of all.
-        let bootstrap = second.clone();
-        simulation = simulation.service_with(
-            name,
-            move |builder| builder.with_bootstrap(bootstrap.clone()),
-            move |network| live(network, name, lines, notes.clone(), told.clone()),
-        );
-        if place == left.len() {
-            let address = simulation.address(name);
-            second = Some(PeerAddr::new(simulation.peer_id(name), address));
-        }
+        simulation = simulation.service(name, move |network| {
+            live(network, name, lines, notes.clone(), told.clone())
+        });
     }
     let names =
         |part: &[(&'static str, u32)]| part.iter().map(|(name, _)| *name).collect::<Vec<_>>();
@@ -97,6 +88,12 @@ fn meet(
             (seen.clone(), left.clone(), right.clone(), hosts.clone());
         async move {
             control.partition(left.clone(), right.clone());
+            // The left side creates the older generation.
+            control.pause(right.clone());
+            control
+                .wait_until(|| notes.leader_of(left[0]).is_some())
+                .await;
+            control.resume(right.clone());
             let expected: usize = hosts.iter().map(|(_, lines)| *lines as usize).sum();
             control
                 .wait_until(|| {
@@ -132,8 +129,8 @@ fn of<'a>(lines: &'a BTreeSet<Line>, hosts: &'a [&str]) -> impl Iterator<Item = 
 }
 
 #[test]
-fn of_two_creations_the_one_with_more_commands_stays_and_the_other_is_given_its_state() {
-    let (acknowledged, kept, told) = meet(31, &[("a", 5), ("b", 5)], &[("c", 2), ("d", 2)]);
+fn the_older_generation_wins_and_the_other_reports_its_state() {
+    let (acknowledged, kept, told) = meet(31, &[("a", 2), ("b", 2)], &[("c", 5), ("d", 5)]);
     assert_eq!(acknowledged.len(), 14);
     assert!(of(&acknowledged, &["a", "b"]).eq(kept.iter()));
     let told = told.borrow();
@@ -142,13 +139,13 @@ fn of_two_creations_the_one_with_more_commands_stays_and_the_other_is_given_its_
     for (host, state, discarded) in &*told {
         let state: BTreeSet<Line> = state.iter().cloned().collect();
         assert!(of(&acknowledged, &["c", "d"]).eq(state.iter()), "{host}");
-        assert_eq!((discarded.commands, discarded.commands_in_all), (4, 4));
+        assert_eq!((discarded.commands, discarded.commands_in_all), (10, 10));
     }
 }
 
 #[test]
-fn who_created_a_group_alone_and_wrote_nothing_does_not_displace_a_group_with_data() {
-    let (acknowledged, kept, told) = meet(32, &[("a", 1), ("b", 0), ("c", 0)], &[("d", 0)]);
+fn an_older_generation_without_writes_yields() {
+    let (acknowledged, kept, told) = meet(32, &[("d", 0)], &[("a", 1), ("b", 0), ("c", 0)]);
     assert_eq!(acknowledged, kept);
     let told = told.borrow();
     assert!(

@@ -91,6 +91,7 @@ impl<C: Kind> Handle<C> {
             biased;
             ended = self.watch_online() => ended,
             ended = hear => ended,
+            never = self.resolve_conflicts(streams.stream(&format!("{name}, operator"))) => Ok(never),
             ended = work => ended,
             ended = follow => ended,
         };
@@ -98,6 +99,26 @@ impl<C: Kind> Handle<C> {
             .map(|never| match never {})
             .unwrap_or_else(|error| error);
         Err(format!("{} of host {}: {error}", C::NAME, self.host))
+    }
+
+    /// Stands in for an operator, who keeps either generation of a conflict.
+    async fn resolve_conflicts(&self, mut rng: ChaCha8Rng) -> Infallible {
+        loop {
+            sleep(Duration::from_secs(2)).await;
+            let status = self.reader.status();
+            if let (Some(writer), Some(conflict)) = (&self.writer, status.conflict)
+                && status.is_leader()
+            {
+                let keeps_sealed = chance(&mut rng, 500_000);
+                let keep = if keeps_sealed {
+                    conflict.sealed
+                } else {
+                    conflict.active
+                };
+                // A refusal means that the conflict has just ended.
+                let _ = writer.resolve(keep);
+            }
+        }
     }
 
     // ---- What is done ----

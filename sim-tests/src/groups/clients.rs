@@ -311,6 +311,22 @@ struct Listener {
 }
 
 impl Listener {
+    /// Stands in for an operator, who keeps either generation of a conflict after a random delay.
+    fn resolve_conflict(&mut self, status: &GroupStatus) {
+        if let Some(conflict) = status.conflict.filter(|_| status.is_leader())
+            && chance(&mut self.rng, 200_000)
+        {
+            let keeps_sealed = chance(&mut self.rng, 500_000);
+            let keep = if keeps_sealed {
+                conflict.sealed
+            } else {
+                conflict.active
+            };
+            // A refusal means that the conflict has just ended.
+            let _ = self.group.resolve(keep);
+        }
+    }
+
     /// Until the group stops, and why it does.
     async fn listen(mut self, mut events: Events<GroupEvent>) -> Stopped {
         let mut order_at: Option<Instant> = None;
@@ -331,6 +347,7 @@ impl Listener {
                 },
                 () = sleep(SHOWS_EVERY) => {
                     let status = self.group.status();
+                    self.resolve_conflict(&status);
                     self.clients.statuses.borrow_mut().insert(self.host, status);
                     continue;
                 },

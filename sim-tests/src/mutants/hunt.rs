@@ -59,11 +59,13 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::VersionsIgnored => Some(VERSIONS),
         Mutant::RunsByNumberAlone => Some(ROLLED_BACK),
         Mutant::SnapshotOverNewerLog
-        | Mutant::SealedWhateverItsWeight
+        | Mutant::SealNotRevalidated
         | Mutant::WordOfOthers
         | Mutant::VoteForRolledBack => Some(SMALL),
         Mutant::AppliedBehindSeal
         | Mutant::ReadWhileSealed
+        | Mutant::DurableLoserDiscarded
+        | Mutant::ReplacedWithoutBackup
         | Mutant::LeavesBeforeCommit => Some(MEETINGS),
         Mutant::OutcomeBeforeEffect
         | Mutant::TornStateTold
@@ -112,7 +114,17 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // A member of the other generation has to die, or to lag, while one message is on its way: 1,500 runs did not come to it.
         | Mutant::SealedForEver
         | Mutant::LeavesThoughReopened
-        | Mutant::LeavesWithLighterState
+        | Mutant::LeavesWithLosingState
+        // These need an operator, a failing disk or node names at a particular moment.
+        | Mutant::ConflictEndsWithRecovery
+        | Mutant::ConflictEndsWithReopening
+        | Mutant::LateWritesIgnored
+        | Mutant::BackupLacksUnappliedEntries
+        | Mutant::SuccessorStartedEarlier
+        | Mutant::SharedNameNotLogged
+        | Mutant::SuccessorOfReachableMember
+        | Mutant::DurableSuccessorByName
+        | Mutant::BackupNotAwaited
         // Two of twenty thousand runs come to it.
         | Mutant::LearnerNeverStands
         // It matters where a leader alone can know that a store was rolled back, by how short its log is. If that leader dies

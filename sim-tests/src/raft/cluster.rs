@@ -14,7 +14,7 @@ use smalti_consensus::testing::{
 };
 use smalti_consensus::{
     Config, Creation, Discarded, Envelope, Event, Generation, Index, Input, LeadershipPreference,
-    Member, Message, Outcome, Output, Relay, StopReason, StorageError, Vote,
+    Member, Message, Outcome, Output, Phase, Relay, StopReason, StorageError, Vote,
 };
 use smalti_sim::bare::{Context, Environment, World};
 use smalti_sim::faults::Fault;
@@ -229,6 +229,7 @@ impl Cluster {
         for node in (0..self.setup.nodes).map(NodeIndex) {
             if ctx.is_up(node) {
                 self.answer_claim(node, ctx);
+                self.resolve_conflict(node, ctx);
             }
         }
     }
@@ -246,6 +247,26 @@ impl Cluster {
                 || (goes_on(second) && seeks(second, first))
         };
         self.network.look(want, ctx);
+    }
+
+    /// Stands in for an operator, who alternates between the two generations of a conflict until
+    /// one decision takes effect.
+    fn resolve_conflict(&mut self, node: NodeIndex, ctx: &mut Ctx) {
+        let seen = &self.node(node).seen;
+        let (Phase::Conflicted(winner), Some(ours), true) =
+            (seen.phase, seen.generation, seen.leads())
+        else {
+            return;
+        };
+        let timeouts =
+            ctx.now().since(SimTime::ZERO).as_nanos() / self.config().election_timeout.as_nanos();
+        let (keep, state) = match timeouts % 6 {
+            0 => (winner.generation, rare::WINNER_KEPT),
+            3 => (ours, rare::LOSER_KEPT),
+            _ => return,
+        };
+        self.coverage.reach(state);
+        ctx.deliver(node, Input::Resolve(keep));
     }
 
     /// Stands in for the bootstrap quorum, but lets both sides of a partition create the group.

@@ -3,8 +3,8 @@
 use std::hash::{Hash, Hasher};
 
 use smalti_consensus::{
-    AppendOutcome, Batch, Commands, Entry, Envelope, Input, Kept, Manifest, Merge, Message,
-    Payload, Vote, VoteRequest,
+    AppendOutcome, Batch, Commands, Entry, Envelope, Input, Kept, Manifest, Message, Payload, Vote,
+    VoteRequest,
 };
 use smalti_sim::trace::{TraceHasher, digest};
 
@@ -28,6 +28,7 @@ pub(super) fn of_input(input: &Input) -> u64 {
         Input::Read(read) => digest(&(9u8, read.0)),
         Input::TransferLeadership => digest(&10u8),
         Input::Leave => digest(&11u8),
+        Input::Resolve(keep) => digest(&(25u8, keep)),
         Input::Recover => digest(&12u8),
         Input::BondedReader(peer) => digest(&(14u8, peer)),
         Input::Confirm(generation) => digest(&(15u8, generation)),
@@ -59,7 +60,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
     match message {
         Message::Hello(hello) => {
             (hello.ping, hello.pong, hello.recovered, hello.intent).hash(to);
-            (hello.leader, hello.commit, hello.sealed).hash(to);
+            (hello.leader, hello.commit, hello.sealed, hello.winner).hash(to);
         }
         Message::Schema(described) => {
             (described.of, described.run).hash(to);
@@ -130,8 +131,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
             bytes,
         } => (position, number, bytes).hash(to),
         Message::FetchState { above } => above.hash(to),
-        Message::Merge(Merge::Ask { round }) => round.hash(to),
-        Message::Merge(Merge::Weight { round, weight }) => (round, weight).hash(to),
+        Message::Merge(merge) => merge.hash(to),
         Message::Recovery(recover) => recover.hash(to),
         Message::Kept(kept) => self::kept(kept, to),
     }
@@ -194,9 +194,11 @@ fn payload(payload: &Payload, to: &mut TraceHasher) {
     std::mem::discriminant(payload).hash(to);
     match payload {
         Payload::Genesis(genesis) => genesis.hash(to),
-        Payload::Blank | Payload::Confirmed | Payload::SnapshotPoint => {}
+        Payload::Blank | Payload::Established | Payload::Confirmed | Payload::SnapshotPoint => {}
         Payload::Rules(rules) => rules.hash(to),
         Payload::Sealed { target } => target.hash(to),
+        Payload::Resolved { discard, epoch } => (discard, epoch).hash(to),
+        Payload::SharedName(name) => name.hash(to),
         Payload::Reopened { seal } => seal.hash(to),
         Payload::Configuration(configuration) => configuration.hash(to),
         Payload::Open(owner) => owner.hash(to),

@@ -36,7 +36,9 @@ pub(super) const LEFT_GENERATION: &str =
     "a member without a log left a generation that had no quorum";
 pub(super) const LEFT_GROUP: &str = "a member left the group for good";
 pub(super) const CREATED_AGAIN: &str = "there was more than one generation";
-pub(super) const SEALED: &str = "a generation ended for a heavier one";
+pub(super) const SEALED: &str = "a generation yielded to another one";
+pub(super) const WINNER_KEPT: &str = "an operator chose the winner of a conflict";
+pub(super) const LOSER_KEPT: &str = "an operator chose the sealed generation of a conflict";
 pub(super) const REOPENED: &str = "a generation that had ended was reopened";
 pub(super) const DISCARDED: &str = "a member discarded a generation for another";
 pub(super) const DISCARDED_WITH_DATA: &str =
@@ -106,6 +108,8 @@ pub(super) const ALL: &[&str] = &[
     LEFT_GROUP,
     CREATED_AGAIN,
     SEALED,
+    WINNER_KEPT,
+    LOSER_KEPT,
     REOPENED,
     DISCARDED,
     DISCARDED_WITH_DATA,
@@ -142,6 +146,8 @@ pub(super) const OF_ROLLED_BACK: &[&str] = &[
 /// Those of groups that were created apart.
 pub(super) const OF_MEETINGS: &[&str] = &[
     SEALED,
+    WINNER_KEPT,
+    LOSER_KEPT,
     REOPENED,
     DISCARDED,
     DISCARDED_WITH_DATA,

@@ -9,7 +9,7 @@ use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_consensus::raft::StoreImage;
 use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Member,
-    Owner, Payload, Position, Run, Runs, Seal, Sequence, SessionId, StagedChunk, Term, Weight,
+    Owner, Payload, Position, Run, Runs, Seal, Sequence, SessionId, StagedChunk, Summary, Term,
     Write,
 };
 
@@ -244,12 +244,8 @@ impl Script {
     fn seal(&mut self) -> Seal {
         let mut generation = || Generation(Digest::of("life", &[&[self.rng.random()]]));
         Seal {
-            weight: Weight {
-                is_established: true,
-                commands: 3,
-                voters: 3,
-                generation: generation(),
-            },
+            summary: Summary::empty(generation()),
+            commands: 3,
             into: generation(),
             at: Position {
                 term: Term(2),

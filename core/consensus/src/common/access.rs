@@ -78,5 +78,7 @@ const fn of_itself(hello: &Hello) -> Hello {
         commit: Index::ZERO,
         sealed: None,
         succeeds: None,
+        winner: None,
+        name: None,
     }
 }

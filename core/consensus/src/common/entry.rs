@@ -4,9 +4,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::configuration::Configuration;
+use super::conflict::Summary;
+use super::name::NodeName;
 use super::rules::Rules;
-use super::types::{Genesis, Index, Member, Position, Run, Sequence, Term};
-use super::weight::Weight;
+use super::types::{Generation, Genesis, Index, Member, Position, Run, Sequence, Term};
 
 /// One entry of the log. Cheap to clone: commands are shared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +45,9 @@ impl Entry {
                 | Payload::SnapshotPoint
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
+                | Payload::Resolved { .. }
+                | Payload::Established
+                | Payload::SharedName(_)
                 | Payload::Reopened { .. } => 0,
             }
     }
@@ -68,18 +72,28 @@ pub enum Payload {
     Commands(Batch),
     /// All members take a snapshot here.
     SnapshotPoint,
-    /// The generation ends for a heavier one of the same group, which its members go over to. Without effect unless the
-    /// generation weighs less than that, by what lies before this entry.
+    /// Makes the generation yield to another one. It has no effect unless the generation loses the
+    /// conflict, according to the entries before this one.
     Sealed {
-        /// The other generation, as heavy as it was known to be.
-        target: Weight,
+        /// The latest known summary of the other generation.
+        target: Box<Summary>,
     },
-    /// The generation goes on after all: no other has taken its members in. Without effect unless it has ended by just
-    /// that entry.
+    /// Lifts a seal, because no other generation has accepted the members.
     Reopened {
-        /// The position of the `Sealed`.
+        /// The position of the `Sealed` entry. The entry has no effect on another seal.
         seal: Position,
     },
+    /// Records that an operator keeps this generation and discards another one.
+    Resolved {
+        /// The generation to discard.
+        discard: Generation,
+        /// An epoch that the new epoch must exceed.
+        epoch: u32,
+    },
+    /// Records that the generation has had three voters for 10 minutes.
+    Established,
+    /// Records that two members have held this name at the same time.
+    SharedName(NodeName),
     /// The rules from the next entry on.
     Rules(Rules),
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
+use super::conflict::Conflict;
 use super::creation::{Claim, Creation};
 use super::entry::{Commands, SessionId};
 use super::messages::Envelope;
@@ -71,6 +72,9 @@ pub enum Input {
     /// An operator wants a group that [has lost its quorum](Event::Stalled) to go on from what is left, without proof that the
     /// others are gone. Ignored where it goes on by itself, and at a member that may only read.
     Recover,
+    /// An operator keeps this generation of a [conflict](crate::Status::conflict) and discards the
+    /// other. Ignored at a reader, and if the generation to keep has no reachable leader.
+    Resolve(Generation),
 }
 
 /// What the machine wants done.
@@ -82,6 +86,10 @@ pub enum Output {
     Persist(WriteId, Box<Write>),
     /// The node's claim has changed. The initial claim is [`Claim::None`].
     Claim(Claim),
+    /// Store a backup of durable state that is about to be replaced. The backup must be durable
+    /// before any later [write](Self::Persist) starts. If it fails, report
+    /// [`Input::PersistFailed`].
+    Backup(Box<Replaced>),
     /// Tell whoever is interested.
     Event(Event),
     /// Calls have ended, from this one on: as many as the outcome [tells of](Outcome::count).
@@ -191,6 +199,9 @@ pub enum Rejection {
     /// This member may only read.
     #[error("this node may only read: the group's write key is needed to write")]
     ReadOnly,
+    /// The member's generation is sealed until an operator resolves a conflict.
+    #[error("{0}")]
+    Conflict(Conflict),
     /// The machine has stopped.
     #[error("the group has stopped on this node")]
     Stopped,
@@ -203,10 +214,11 @@ pub enum ReadError {
     #[error("too many reads wait for the group already; wait for some of them to end")]
     Busy,
     /// The generation that it was asked of was discarded for another.
-    #[error(
-        "the group has merged with another one of the same key, which had more data; ask again"
-    )]
+    #[error("the group has switched to another generation; retry the read")]
     Discarded,
+    /// The member's generation is sealed until an operator resolves a conflict.
+    #[error("{0}")]
+    Conflict(Conflict),
     /// No majority confirmed in time that the leader still leads.
     #[error("no majority of the group's voters answered in time; try again")]
     TimedOut,
@@ -307,5 +319,14 @@ pub struct Discarded {
     /// member was told of the end before it had applied everything.
     pub commands_in_all: u64,
     /// The state that was discarded, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
+    pub state: Vec<Bytes>,
+}
+
+/// Durable state that a member is about to replace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replaced {
+    /// The last entry that the state includes.
+    pub version: Version,
+    /// The state, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
     pub state: Vec<Bytes>,
 }

@@ -9,12 +9,13 @@ use smalti_base::time::Duration;
 
 use super::certificate::Kept;
 use super::config::LeadershipPreference;
+use super::conflict::{Seal, Summary, Winner};
 use super::entry::{Batch, Entry};
+use super::name::NodeName;
 use super::remains::Remains;
 use super::rules::Terms;
 use super::store::Manifest;
 use super::types::{Generation, Index, Member, Position, Run, Runs, Term};
-use super::weight::{Seal, Weight};
 
 /// A message and between whom it goes: a peer's messages may still be on their way when it, or the
 /// addressee, has begun another incarnation, and the group another generation.
@@ -183,8 +184,9 @@ pub enum Message {
     /// Asks for the manifest of a snapshot, to go over to the addressee's generation with that. Processed whatever its
     /// generation.
     FetchState {
-        /// By the snapshot the generation must weigh more than this, and it must not have ended itself. `None`: any will do.
-        above: Option<Weight>,
+        /// The summary of the sender's sealed generation, which must yield to the snapshot. If it
+        /// is `None`, any snapshot is accepted.
+        above: Option<Box<Summary>>,
     },
     /// Of a generation that has no leader. Processed whatever its generation.
     Recovery(Box<Inquiry>),
@@ -222,8 +224,8 @@ pub enum Inquiry {
         round: u64,
         /// Whether the addressee has this entry, which is known to be committed.
         floor: Position,
-        /// An operator wants the group to go on from what is left, without proof.
-        is_ordered: bool,
+        /// Set if the group must recover without proof.
+        forced: Option<Forced>,
         /// What the addressee is to give its word on, if it is one of those that take part.
         promise: Option<RecoveryPromise>,
     },
@@ -256,20 +258,38 @@ impl RecoveryPromise {
     }
 }
 
-/// What members of two generations of one group say to each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The cause of a recovery without proof.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Forced {
+    /// [`recover_after`](crate::Config::recover_after) has elapsed.
+    Timeout,
+    /// An operator has requested the recovery, which increments the epoch.
+    Operator,
+}
+
+/// A message between two generations of one group.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Merge {
-    /// A leader asks what the generation of the addressee weighs.
+    /// A leader requests the summary of the addressee's generation.
     Ask {
-        /// Given back in the answer.
+        /// The number of the request.
         round: u64,
     },
-    /// The answer: read from a majority, after the question had come.
-    Weight {
-        /// As asked.
+    /// The response, which is the result of a strong read.
+    Summary {
+        /// The number of the request.
         round: u64,
-        /// What the generation of the sender weighs.
-        weight: Weight,
+        /// The summary of the sender's generation.
+        summary: Box<Summary>,
+    },
+    /// An operator's decision, for the leader of the generation to keep.
+    Resolve {
+        /// The generation to keep.
+        keep: Generation,
+        /// The generation to discard.
+        discard: Generation,
+        /// An epoch that the new epoch must exceed.
+        epoch: u32,
     },
 }
 
@@ -387,6 +407,10 @@ pub struct Hello {
     pub sealed: Option<Seal>,
     /// The generation that the addressee said it belongs to, where the sender's was recovered from it.
     pub succeeds: Option<Generation>,
+    /// Set if the sender's generation has lost a conflict that waits for an operator.
+    pub winner: Option<Winner>,
+    /// The name of the sender's node and its uptime, in an in-memory group.
+    pub name: Option<(NodeName, Duration)>,
 }
 
 /// The arguments of a `RequestVote` (Ongaro and Ousterhout 2014, figure 2).

@@ -4,10 +4,12 @@ pub(crate) mod access;
 mod certificate;
 mod config;
 mod configuration;
+mod conflict;
 mod creation;
 mod entry;
 mod io;
 mod messages;
+mod name;
 mod outputs;
 mod remains;
 mod restoring;
@@ -16,13 +18,14 @@ mod state_machine;
 mod status;
 mod store;
 mod types;
-mod weight;
 
 pub use certificate::{Certificate, Kept, Offer, Stretch};
 pub(crate) use config::TIME_MAX;
 pub use config::{Config, ConfigError, LeadershipPreference, StorageClass, VOTERS_MAX};
 pub(crate) use configuration::is_majority;
 pub use configuration::{Configuration, VoterChange};
+pub(crate) use conflict::Verdict;
+pub use conflict::{Ancestor, Conflict, LastWrite, Phase, SEALS, Seal, Seals, Summary, Winner};
 pub use creation::{Claim, Creation, Registration, Unconfirmed};
 pub(crate) use entry::SEQUENCE_MAX;
 pub use entry::{
@@ -31,12 +34,14 @@ pub use entry::{
 };
 pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
-    Rejection, StopReason, WriteId,
+    Rejection, Replaced, StopReason, WriteId,
 };
 pub use messages::{
-    Append, AppendOutcome, AppendReply, CommandSchema, Envelope, Hello, Inquiry, Intent, Merge,
-    Message, RecoveryPromise, Relay, Vote, VoteRequest,
+    Append, AppendOutcome, AppendReply, CommandSchema, Envelope, Forced, Hello, Inquiry, Intent,
+    Merge, Message, RecoveryPromise, Relay, Vote, VoteRequest,
 };
+pub(crate) use name::SharedNames;
+pub use name::{LocalName, NodeName};
 pub use outputs::{Outputs, OutputsBuilder};
 pub(crate) use remains::NAMED_MAX;
 pub use remains::{Part, Remains, Stalled};
@@ -53,4 +58,3 @@ pub use types::{
     Generation, Genesis, Index, Member, ParsePositionError, Position, Run, Runs, Sequence, Term,
     Version,
 };
-pub use weight::{Ancestor, Phase, SEALS, Seal, Seals, Weight};

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::configuration::VoterChange;
+use super::conflict::Seal;
 use super::types::{Generation, Member, Position};
-use super::weight::Seal;
 
 /// Why a member's group has lost its quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]

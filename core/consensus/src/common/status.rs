@@ -7,9 +7,10 @@ use smalti_base::id::{GroupId, PeerId};
 
 use super::config::LeadershipPreference;
 use super::configuration::Configuration;
+use super::conflict::{Conflict, Phase};
+use super::name::LocalName;
 use super::remains::Stalled;
 use super::types::{Generation, Index, Member, Position, Term};
-use super::weight::Phase;
 
 /// The names of a member, and how eagerly it leads.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +21,9 @@ pub struct Identity {
     pub peer: PeerId,
     /// How eagerly it leads.
     pub preference: LeadershipPreference,
+    /// The node's name. It lets an in-memory group recognize the node after a restart with a new
+    /// key. Durable groups ignore it.
+    pub name: Option<LocalName>,
 }
 
 /// Where a member stands, for its node, for inspection and for checks.
@@ -55,6 +59,8 @@ pub struct Status<'a> {
     pub release: u16,
     /// Whether its generation goes on, as far as that is applied.
     pub phase: Phase,
+    /// The conflict between its generation and another one that waits for an operator.
+    pub conflict: Option<Conflict>,
     /// Why the group has lost its quorum, where it does as far as the member knows.
     pub stalled: Option<&'a Stalled>,
     /// The peers that were missing at any time since the group lost its quorum, and still matter. The node stays connected with them, or tries to, though they

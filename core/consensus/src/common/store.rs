@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation};
 
 use super::configuration::Configuration;
+use super::conflict::Seals;
 use super::entry::Entry;
 use super::types::{Generation, Index, Member, Position, Runs, Term};
-use super::weight::Seals;
 
 /// The few values that every promise rests on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -109,11 +109,7 @@ impl Group {
     /// Returns whether the log contains [`Payload::Confirmed`]. Even an uncommitted entry proves
     /// that the quorum has confirmed the generation.
     fn is_confirmation_logged(&self) -> bool {
-        let (log, unapplied) = (
-            self.raft.log(),
-            self.applied.0 + 1..=self.raft.last().index.0,
-        );
-        let mut entries = unapplied.filter_map(|index| log.entry(Index(index)));
+        let mut entries = self.unapplied_entries();
         self.standing.is_confirmed() || entries.any(|entry| entry.payload == Payload::Confirmed)
     }
 

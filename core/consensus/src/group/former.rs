@@ -113,6 +113,8 @@ impl Former {
             commit: self.commit,
             sealed: None,
             succeeds: None,
+            winner: None,
+            name: None,
         }))
     }
 

@@ -91,7 +91,7 @@ impl Group {
             self.event(Event::Leader(Term::ZERO, None));
         }
         self.raft = self.raft.next(incarnation, snapshot);
-        self.standing = Standing::default();
+        self.set_standing(&Standing::default());
         self.creating = Creating::default();
         self.merging = Merging::default();
         self.recovering = Recovering::new(now);
@@ -112,8 +112,7 @@ impl Group {
     ) {
         self.become_another(now, incarnation, Some(manifest));
         self.stage = Stage::Member;
-        self.standing.clone_from(standing);
-        self.raft.set_ended(!standing.is_open());
+        self.set_standing(standing);
         (self.applied, self.commands) = (manifest.position.index, commands);
         self.ctx.disk.forget_held();
         self.raft.await_leader(&mut self.ctx, now);

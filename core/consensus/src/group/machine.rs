@@ -1,6 +1,7 @@
 //! The machine: it owns the parts, and carries to each what concerns it.
 
 mod catching_up;
+mod conflicts;
 mod going_over;
 mod keeping;
 mod lifecycle;
@@ -32,9 +33,9 @@ use crate::keys::WriteKey;
 use crate::raft::{CatchUp, Pulse, Reader, Saving, SnapshotShelf};
 use crate::replica::{Client, Replica};
 use crate::{
-    CallId, Commands, Config, Entry, Event, Identity, Index, Input, Merge, Message, Outcome,
-    Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection, RestoreError,
-    Role, Run, StateMachine, Status, StopReason, StorageError, Version, WriteId,
+    CallId, Commands, Config, Entry, Event, Forced, Identity, Index, Input, Merge, Message,
+    Outcome, Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection,
+    RestoreError, Role, Run, StateMachine, Status, StopReason, StorageError, Version, WriteId,
 };
 
 /// Entries that a leader has not committed yet, at most: what comes above is left to be sent again.
@@ -203,7 +204,8 @@ impl<S: StateMachine> GroupMachine<S> {
             is_ready: self.is_ready(),
             awaits_vote: group.is_starting && self.is_caught_up(),
             release: self.replica.rules().release,
-            phase: *self.replica.standing().phase(),
+            phase: self.replica.standing().phase(),
+            conflict: group.merging.conflict,
             stalled: group.recovering.stalled(),
             sought: &group.recovering.sought,
             may_stop: group.may_stop(self.now),
@@ -258,8 +260,8 @@ impl<S: StateMachine> GroupMachine<S> {
                 }
             }
             Asker::Other(member, round) => {
-                if let Some(weight) = self.replica.weight() {
-                    let answer = Message::Merge(Merge::Weight { round, weight });
+                if let Some(summary) = self.replica.summary().map(Box::new) {
+                    let answer = Message::Merge(Merge::Summary { round, summary });
                     self.group.send_to(member, answer);
                 }
             }
@@ -321,7 +323,7 @@ impl<S: StateMachine> GroupMachine<S> {
         self.group.update_claim();
         self.certify(now);
         self.group.raft.take_up_early_reads();
-        let may_sleep = self.may_sleep(now);
+        let may_sleep = self.may_sleep();
         self.group
             .raft
             .replicate(&mut self.group.ctx, now, may_sleep);
@@ -346,6 +348,7 @@ impl<S: StateMachine> GroupMachine<S> {
             self.group.raft.advance_commit(&self.group.ctx, now);
             self.apply(now);
             self.note_standing(now);
+            self.note_conflict();
             self.hand_over_calls(now);
             // With a single voter in memory, what was just appended is committed.
             let before = self.group.raft.commit();
@@ -357,8 +360,8 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     /// Whether nothing but Raft's rules would want the leader to go on.
-    fn may_sleep(&self, now: Instant) -> bool {
-        self.group.takes_commands(now)
+    fn may_sleep(&self) -> bool {
+        self.group.takes_commands()
             && self.replica.applied().index == self.group.raft.commit()
             && self.group.raft.intent().stays()
     }
@@ -384,6 +387,7 @@ impl<S: StateMachine> GroupMachine<S> {
             });
             next = next.next();
         }
+        self.back_up_restored();
         let applied = self.replica.applied().index;
         if applied > before {
             self.group.event(Event::Committed(applied));
@@ -410,7 +414,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let reachable = self.group.raft.reachable_leader(&self.group.ctx);
         let must_wait = match reachable {
             Some(leader) if leader == self.group.raft.me() => {
-                !self.group.takes_commands(now) || self.is_full()
+                !self.group.takes_commands() || self.is_full()
             }
             // The leader would reject the request, and the retry would take a forward timeout.
             Some(_) => !self.replica.standing().is_confirmed(),
@@ -660,7 +664,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::Unbonded(peer) => {
                 let known = self.group.ctx.peers.get(&peer);
                 let was_heard = known.is_some_and(|known| known.pulse == Pulse::Heard);
-                self.group.disconnected(peer);
+                self.group.disconnected(now, peer);
                 self.schemas.connection_changed(peer);
                 self.shelf.forget(&peer);
                 self.sources_changed(now);
@@ -696,8 +700,9 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::AskToStop => self.group.ask_to_stop(now),
             Input::Recover => {
                 self.group.confirm_recovery();
-                self.group.order(now, true);
+                self.group.order(now, Forced::Operator, true);
             }
+            Input::Resolve(keep) => self.group.resolve(now, keep),
         }
     }
 

@@ -1,22 +1,23 @@
-//! How two generations of one group that formed apart become one.
+//! Merges two generations of one group.
 //!
-//! A leader asks the other generation what it weighs. Where its own weighs less it appends `Sealed`, and once that has
-//! taken effect its members go over to a heavier generation, each with a snapshot of that in hand. Until then nobody
-//! has lost anything: a sealed generation that no other takes in is reopened. What the entries mean is for
-//! [`Standing`] to say; no safety rests on what a leader believes, nor on these messages.
+//! Each leader requests the other generation's [`Summary`], and the loser appends
+//! [`Payload::Sealed`]. [`Standing`] evaluates that entry, so safety depends neither on the
+//! leader's view nor on these messages. The members of a sealed generation switch to the winner
+//! once they have its snapshot. If no generation accepts them, the leader lifts the seal.
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 
 use super::state::Group;
 use crate::replica::Standing;
-use crate::{Generation, Index, Member, Merge, Message, Payload, Phase, Position, Seal, Weight};
+use crate::{Generation, Index, Member, Merge, Message, Payload, Position, Seal, Summary};
 
-/// A sealed generation is reopened once nothing has come of another one for so many election timeouts.
+/// A seal is lifted after this many election timeouts without data from another generation.
 const REOPEN_PATIENCE: u32 = 4;
-/// A leader that has held back commands in vain does not do so again for so many election timeouts.
-const HOLD_PAUSE: u32 = 10;
+/// A generation is established once it has had this many voters for [`ESTABLISHED_AFTER`].
+const ESTABLISHED_VOTERS: usize = 3;
+const ESTABLISHED_AFTER: Duration = Duration::from_secs(600);
 
 /// A member of another generation that is asked for its state, so that this member can go over with that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +29,10 @@ pub(crate) struct Destination {
 
 /// Why a member leaves its generation for another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a member has at most one destination"
+)]
 pub(crate) enum Why {
     /// The other one continues it.
     Continued,
@@ -43,54 +48,60 @@ impl Group {
         self.standing.is_open()
     }
 
-    /// Whether this member leads and knows all that is committed: what it appends now is judged by what it knows, but
-    /// for commands on their way.
-    fn leads_surely(&self) -> bool {
+    /// Returns whether this member leads, and has applied every change of the standing that it or
+    /// an earlier leader has appended.
+    pub(super) fn may_propose(&self) -> bool {
         let leading = self.raft.leading();
         leading.is_some_and(|leading| leading.transfer.is_none())
             && self.raft.has_committed_in_term()
+            && self.merging.proposed <= self.applied
     }
 
-    fn weight(&self) -> Option<Weight> {
-        let commands = self.commands;
-        Some(self.standing.weight(self.raft.generation()?, commands))
+    /// Appends an entry that changes the standing.
+    pub(super) fn propose(&mut self, now: Instant, payload: Payload) {
+        self.raft.note_input(&self.ctx, now, true);
+        self.merging.proposed = self.append_own(payload);
     }
 
-    /// Whether this member takes commands as the leader. It takes none for a moment so that two weights that grow alike can be
-    /// compared.
-    pub(super) fn takes_commands(&self, now: Instant) -> bool {
-        self.raft.takes_commands() && now >= self.merging.held_until && !self.is_unconfirmed()
+    /// Returns whether this member leads and accepts commands.
+    pub(super) fn takes_commands(&self) -> bool {
+        self.raft.takes_commands() && self.is_open() && !self.is_unconfirmed()
     }
 
     // ---- The leader ----
 
-    /// The leader's regular look at other generations.
+    /// Compares this generation with others and updates its standing. Runs at each heartbeat.
     pub(super) fn go_on_merging(&mut self, now: Instant) {
-        if !self.leads_surely() || self.merging.proposed > self.applied {
+        if !self.may_propose() {
             return;
         }
-        match *self.standing.phase() {
-            Phase::Open if now >= self.merging.ask_at => self.ask_weights(now),
-            Phase::Open => {}
-            Phase::Sealed(seal) => {
-                // The other one is gone, or has ended itself. To wait for it longer could be to wait for ever.
-                if now >= self.left_alone_at() && !mutant!(self.config, SealedForEver) {
-                    let reopened = Payload::Reopened { seal: seal.at };
-                    self.merging.proposed = self.append_own(reopened);
-                }
+        if let Some(seal) = self.standing.seal() {
+            // The winner has failed or was sealed too, so the members might wait forever.
+            if now >= self.left_alone_at() && !mutant!(self.config, SealedForEver) {
+                self.propose(now, Payload::Reopened { seal: seal.at });
             }
+            return;
+        }
+        if now >= self.merging.ask_at {
+            self.ask_summaries(now);
+        }
+        let since = self.merging.three_voters_since;
+        let is_old = since.is_some_and(|since| now.since(since) >= ESTABLISHED_AFTER);
+        if is_old && self.is_open() && !self.standing.is_established() {
+            self.propose(now, Payload::Established);
+        } else {
+            self.log_shared_name(now);
         }
     }
 
-    /// Asks one member of each other generation that is in sight.
-    fn ask_weights(&mut self, now: Instant) {
+    /// Requests a summary from one member of each other generation.
+    fn ask_summaries(&mut self, now: Instant) {
         let others = self.members_elsewhere();
         if others.is_empty() {
             return;
         }
         self.merging.ask_at = now + self.config.election_timeout;
         self.merging.round += 1;
-        self.merging.weight_then = self.weight();
         let round = self.merging.round;
         for of_one in others.chunk_by(|(one, _), (other, _)| one == other) {
             let turn = usize::try_from(round).unwrap_or_default() % of_one.len();
@@ -118,32 +129,18 @@ impl Group {
         elsewhere
     }
 
-    /// A member of another generation has said what that weighs.
-    pub(super) fn on_weight(&mut self, now: Instant, round: u64, theirs: Weight) {
-        let Some(ours) = self.weight().filter(|_| self.is_open()) else {
+    /// Handles the summary of another generation.
+    pub(super) fn on_summary(&mut self, now: Instant, round: u64, target: Box<Summary>) {
+        let Some(ours) = self.raft.generation() else {
             return;
         };
-        let is_current = round == self.merging.round && self.merging.proposed <= self.applied;
-        if !is_current || !self.leads_surely() || theirs.generation == ours.generation {
-            return;
-        }
-        let was_lighter = self.merging.weight_then < Some(theirs);
-        if ours < theirs {
-            self.merging.held_until = now;
-            self.merging.proposed = self.append_own(Payload::Sealed { target: theirs });
-        } else if was_lighter && now >= self.merging.no_hold_before {
-            // With as many commands on both sides each could pass the other again and again, and neither would ever end: so
-            // the lighter one stands still for one round trip.
-            let timeout = self.config.election_timeout;
-            self.merging.held_until = now + timeout;
-            self.merging.no_hold_before = now + HOLD_PAUSE * timeout;
-            self.ask_weights(now);
-        } else {
-            self.merging.held_until = now;
+        let is_current = round == self.merging.round && self.may_propose();
+        if is_current && self.standing.yields_to(&self.config, ours, &target) {
+            self.propose(now, Payload::Sealed { target });
         }
     }
 
-    /// Takes note of what was applied.
+    /// Records the result of the entries that were applied.
     pub(super) fn note_standing(
         &mut self,
         now: Instant,
@@ -151,16 +148,29 @@ impl Group {
         (applied, commands): (Index, u64),
     ) {
         (self.applied, self.commands) = (applied, commands);
+        let has_enough = self.raft.configuration().voters.len() >= ESTABLISHED_VOTERS;
+        let since = &mut self.merging.three_voters_since;
+        *since = has_enough.then(|| since.unwrap_or(now));
         if self.standing == *standing {
             return;
         }
-        let was_open = self.is_open();
-        self.standing.clone_from(standing);
-        self.raft.set_ended(!standing.is_open());
-        if was_open && !self.is_open() {
+        if self.standing.seal().is_none() && standing.seal().is_some() {
             self.merging.sealed_at = now;
             self.merging.helped_at = now;
             self.merging.attempt_at = now;
+        }
+        if self.standing.winner() != standing.winner() {
+            self.introduce_anew(now);
+        }
+        self.set_standing(standing);
+    }
+
+    pub(super) fn set_standing(&mut self, standing: &Standing) {
+        self.standing.clone_from(standing);
+        // A generation that waits for an operator still replaces voters and transfers leadership.
+        self.raft.set_ended(standing.seal().is_some());
+        if self.ctx.names.shared != *standing.shared_names() {
+            self.ctx.names.shared.clone_from(standing.shared_names());
         }
     }
 
@@ -184,8 +194,8 @@ impl Group {
         if mutant!(self.config, LeavesBeforeCommit) {
             return self.foreseen_seal(ours);
         }
-        if let Phase::Sealed(seal) = *self.standing.phase() {
-            return self.is_final(&seal).then_some(seal);
+        if let Some(seal) = self.standing.seal() {
+            return self.is_final(seal).then_some(*seal);
         }
         // A member that hears a leader learns from its log what has become of the generation.
         if self.raft.hears_leader(now) {
@@ -211,7 +221,7 @@ impl Group {
                 .map(|entry| &entry.payload);
             matches!(payload, Some(Payload::Reopened { seal: of }) if *of == seal.at)
         };
-        let is_applied_open = self.is_open() && self.applied > seal.at.index;
+        let is_applied_open = self.standing.seal().is_none() && self.applied > seal.at.index;
         let mut behind = seal.at.index.0 + 1..=self.raft.last().index.0;
         let is_reopened = is_applied_open || behind.any(reopens);
         if !is_reopened || mutant!(self.config, LeavesThoughReopened) {
@@ -231,11 +241,10 @@ impl Group {
     /// For a deliberate bug: the seal that the log comes to if all of it is committed.
     fn foreseen_seal(&self, ours: Generation) -> Option<Seal> {
         let mut standing = self.standing.clone();
-        for index in self.applied.0 + 1..=self.raft.last().index.0 {
-            let entry = self.raft.log().entry(Index(index))?;
-            standing.judge(&self.config, ours, self.commands, entry);
+        for entry in self.unapplied_entries() {
+            standing.apply(&self.config, ours, self.commands, entry);
         }
-        standing.phase().seal()
+        standing.seal().copied()
     }
 
     /// The next member to ask for its state, where this one is to leave its generation because that has ended.
@@ -250,7 +259,7 @@ impl Group {
         if now < patience && !self.have_all_heard(seal.at) {
             return None;
         }
-        // Any heavier generation will do: the one that the seal names may have ended as well.
+        // Any winning generation is acceptable, because the named one may have been sealed too.
         let elsewhere = self.members_elsewhere().into_iter();
         let (named, others): (Vec<_>, Vec<_>) =
             elsewhere.partition(|(generation, _)| *generation == seal.into);
@@ -281,13 +290,13 @@ impl Group {
         let is_left_behind = || {
             self.raft.leader().is_none() && self.contacts.values().any(|it| it.left_by.is_some())
         };
-        let waits = !self.is_open() || is_left_behind();
+        let waits = self.standing.seal().is_some() || is_left_behind();
         waits.then_some(self.merging.attempt_at)
     }
 
     /// When a generation that has ended is taken to be left alone: no other one takes its members in.
     pub(super) fn left_alone_at(&self) -> Instant {
-        if self.is_open() {
+        if self.standing.seal().is_none() {
             return Instant::ZERO;
         }
         self.merging.helped_at + REOPEN_PATIENCE * self.config.election_timeout

@@ -8,7 +8,9 @@
 //! | creating a generation | `creating` |
 //! | joining and leaving generations | `forming` |
 //! | two generations that meet become one | `merging` |
+//! | conflicts that need an operator | `conflicts` |
 //! | going on after the quorum is lost | `recovery`, and by what: `survey` |
+//! | recognizing a restarted node by its name | `successors` |
 //! | who a peer is, and who it was | `peers` |
 //! | getting back what members have kept that may only read | `regaining`, by `certificates` |
 //! | leaving for good | `leaving`, and what the node answers from then on: `former` |
@@ -24,6 +26,7 @@
 //! `state` has what these share. Agreement within a generation is [`raft`](super::raft)'s.
 
 mod certificates;
+mod conflicts;
 mod creating;
 mod divergence;
 mod former;
@@ -41,6 +44,7 @@ mod relay;
 mod schemas;
 mod state;
 mod stopping;
+mod successors;
 mod survey;
 mod terms;
 

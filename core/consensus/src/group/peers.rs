@@ -36,15 +36,20 @@ impl Group {
         if peer == self.raft.me().peer {
             return;
         }
-        self.disconnected(peer);
+        self.disconnected(now, peer);
         self.ctx.peers.insert(peer, Peer::new(may_write));
         self.contacts.insert(peer, Contact::new(now));
     }
 
-    pub(super) fn disconnected(&mut self, peer: PeerId) {
+    pub(super) fn disconnected(&mut self, now: Instant, peer: PeerId) {
         self.contacts.remove(&peer);
         self.ctx.relayed.remove(&peer);
         let known = self.ctx.peers.remove(&peer);
+        if let Some(known) = &known {
+            let voters = &self.raft.configuration().voters;
+            let is_voter = |peer: &PeerId| voters.iter().any(|it| it.peer == *peer);
+            self.ctx.note_disconnected(now, (peer, known), is_voter);
+        }
         let last = self.raft.last().index;
         if let Some(incarnation) = known.and_then(|known| known.incarnation)
             && let Some(leading) = self.raft.leading_mut()
@@ -63,10 +68,11 @@ impl Group {
         if self.recovering.is_gone(&sender) {
             return false;
         }
-        let (Some(peer), Some(contact)) = (self.ctx.peers.get(&id), self.contacts.get_mut(&id))
+        let (Some(peer), Some(contact)) = (self.ctx.peers.get_mut(&id), self.contacts.get_mut(&id))
         else {
             return false;
         };
+        peer.heard_at = now;
         // Votes and acknowledgements are promises of one incarnation. Another has forgotten what this one knew,
         // and knows nothing of what this one promised.
         let is_known = peer.incarnation == Some(envelope.from) && peer.run == envelope.run;
@@ -115,22 +121,22 @@ impl Group {
         #[cfg(feature = "testing")]
         let due = in_any_order(&self.config, due);
         for peer in due {
-            self.say_hello(peer);
+            self.say_hello(now, peer);
         }
     }
 
-    fn say_hello(&mut self, id: PeerId) {
+    fn say_hello(&mut self, now: Instant, id: PeerId) {
         let (Some(peer), Some(contact)) = (self.ctx.peers.get(&id), self.contacts.get(&id)) else {
             return;
         };
-        let envelope = self.hello_to(peer, contact);
+        let envelope = self.hello_to(now, peer, contact);
         // The generation is a promise: this incarnation takes part in forming no other.
         let outputs = &mut self.ctx.outputs;
         self.ctx.disk.send_durably(id, envelope, outputs);
     }
 
     /// Who this member is, as a peer is told of which so much is known.
-    pub(super) fn hello_to(&self, peer: &Peer, contact: &Contact) -> Envelope {
+    pub(super) fn hello_to(&self, now: Instant, peer: &Peer, contact: &Contact) -> Envelope {
         let raft = &self.raft;
         let hello = Hello {
             terms: self.terms(),
@@ -146,6 +152,8 @@ impl Group {
             commit: raft.commit(),
             sealed: peer.generation.and_then(|of| raft.seal_of(&of)),
             succeeds: (peer.generation).filter(|of| self.standing.descends_from(of)),
+            winner: self.standing.winner(),
+            name: self.name_and_uptime(now),
         };
         Envelope {
             from: raft.me().incarnation,
@@ -195,6 +203,9 @@ impl Group {
             return false;
         };
         let is_new_run = self.note_hello(now, &heard);
+        if let Some(named) = hello.name {
+            self.note_name(now, id, named);
+        }
         let is_certain = self.note_member(now, &heard, is_new_run);
         if is_rolled_back || is_certain {
             // Beyond the term of the leader that has found it out: what the store has forgotten it has forgotten for all.
@@ -334,6 +345,7 @@ impl Group {
 
         let is_new = is_new_run || hello.ping > contact.ping;
         contact.succeeds = hello.succeeds;
+        contact.winner = hello.winner;
         contact.ping = hello.ping;
         contact.pong = contact.pong.max(heard.pong);
         // It says the same once more: then our answer was lost. Without this nobody would ever answer a member that has

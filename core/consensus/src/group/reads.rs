@@ -16,7 +16,7 @@ pub(crate) enum Asker {
     Caller(ReadId),
     /// The readiness check of this member.
     Readiness,
-    /// A leader of another generation, which wants to know what this one weighs, by the number of its question.
+    /// A leader of another generation, with the number of its request for a summary.
     Other(Member, u64),
 }
 

@@ -16,8 +16,8 @@ use super::state::{Decision, Group, Order, Recovering, Round};
 use super::survey::{Answer, Finding, Left, Survey};
 use crate::raft::Peer;
 use crate::{
-    Event, Generation, Index, Inquiry, Member, Message, NAMED_MAX, Part, Position, RecoveryPromise,
-    Remains, Stalled,
+    Event, Forced, Generation, Index, Inquiry, Member, Message, NAMED_MAX, Part, Position,
+    RecoveryPromise, Remains, Stalled,
 };
 
 /// A member that has heard no leader for so many times the longest election timeout asks what is left.
@@ -80,7 +80,7 @@ impl Group {
             self.recovering.order = None;
         }
         if self.is_patience_over(now) {
-            self.order(now, true);
+            self.order(now, Forced::Timeout, true);
         }
         if self.recovery_due_at().is_some_and(|at| at <= now) {
             self.ask(now, None);
@@ -96,7 +96,7 @@ impl Group {
     }
 
     /// It is to recover without proof. Nothing comes of it where the group can go on.
-    pub(super) fn order(&mut self, now: Instant, is_own: bool) {
+    pub(super) fn order(&mut self, now: Instant, cause: Forced, is_own: bool) {
         if self.raft.generation().is_none() || !self.raft.may_write() || self.raft.hears_leader(now)
         {
             return;
@@ -108,6 +108,7 @@ impl Group {
         self.recovering.order = Some(Order {
             until: now + ORDER_PATIENCE * self.config.election_timeout,
             is_own: is_own || before.is_some_and(|before| before.is_own),
+            cause: before.map_or(cause, |before| before.cause.max(cause)),
         });
     }
 
@@ -181,11 +182,12 @@ impl Group {
         if let Some(promise) = &promise {
             self.promise(now, promise);
         }
+        let own_order = self.recovering.order.filter(|order| order.is_own);
         let ask = Inquiry::Ask {
             of,
             round,
             floor: self.recovering.floor,
-            is_ordered: self.recovering.order.is_some_and(|order| order.is_own),
+            forced: own_order.map(|order| order.cause),
             promise: promise.clone(),
         };
         for peer in &asked {
@@ -245,6 +247,7 @@ impl Group {
             known: &self.recovering.known,
             answers: &attempt.answers,
             silent: &silent.collect(),
+            successors: &self.successors(now, &attempt.answers),
         }
         .judge();
         match finding {
@@ -313,7 +316,10 @@ impl Group {
         if is_ordered && is_followed {
             self.recovering.agrees = true;
         } else if is_ordered && is_ours {
-            self.recovering.decided = Some(Decision { word: None });
+            self.recovering.decided = Some(Decision {
+                word: None,
+                by_operator: order.is_some_and(|order| order.cause == Forced::Operator),
+            });
         }
     }
 
@@ -342,7 +348,10 @@ impl Group {
             && has_promised
         {
             let word = Some(promise.word());
-            self.recovering.decided = Some(Decision { word });
+            self.recovering.decided = Some(Decision {
+                word,
+                by_operator: false,
+            });
             return;
         }
         let promise = RecoveryPromise {
@@ -432,7 +441,7 @@ impl Group {
                 of,
                 round,
                 floor,
-                is_ordered,
+                forced,
                 promise,
             } => {
                 if self.raft.generation() == Some(of) && !self.raft.hears_leader(now) {
@@ -441,9 +450,9 @@ impl Group {
                     {
                         self.promise(now, &promise);
                     }
-                    if is_ordered {
+                    if let Some(cause) = forced {
                         // The member with the best log is to create the next generation, and the others are to follow it.
-                        self.order(now, false);
+                        self.order(now, cause, false);
                         self.recovering.agrees = true;
                     }
                 }

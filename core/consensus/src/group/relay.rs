@@ -162,7 +162,7 @@ impl Group {
         });
         let ended: Vec<PeerId> = ended.map(|(peer, _)| *peer).collect();
         for peer in ended {
-            self.disconnected(peer);
+            self.disconnected(now, peer);
         }
     }
 
@@ -175,7 +175,7 @@ impl Group {
             return;
         }
         let relay = Some(Relay::ToLeader);
-        let hello = self.hello_to(&Peer::new(true), &Contact::new(now));
+        let hello = self.hello_to(now, &Peer::new(true), &Contact::new(now));
         let hello = Envelope { relay, ..hello };
         let peers = self.ctx.peers.keys().copied();
         let peers: Vec<PeerId> = peers.filter(|peer| self.relays(peer)).collect();

@@ -15,12 +15,12 @@ use super::stopping::Stopping;
 use super::survey::Answer;
 use super::terms::Own;
 use crate::keys::WriteKey;
-use crate::raft::{Context, Disk, Peer, Raft, State};
+use crate::raft::{Context, Disk, Names, Peer, Raft, State};
 use crate::replica::Standing;
 use crate::{
-    Claim, Config, Difference, Event, Generation, Identity, Index, Member, Message, Output,
-    Payload, Position, Recovered, RecoveryPromise, Role, Rules, Run, Seal, Stalled, StopReason,
-    StorageClass, Weight,
+    Claim, Config, Conflict, Difference, Entry, Event, Forced, Generation, Identity, Index,
+    LocalName, Member, Message, Output, Payload, Position, Recovered, RecoveryPromise, Role, Rules,
+    Run, Seal, Stalled, StopReason, StorageClass, Winner,
 };
 
 /// A node in its group. Its rules lie in the files of this folder, by subject.
@@ -28,6 +28,8 @@ pub(crate) struct Group {
     pub(super) id: GroupId,
     pub(super) config: Config,
     pub(super) own: Own,
+    /// The node's name, in an in-memory group.
+    pub(super) name: Option<LocalName>,
     pub(super) ctx: Context,
     pub(super) stage: Stage,
     /// The member that this node is in the present generation. While there is none it has nothing and follows nobody.
@@ -89,6 +91,8 @@ pub(crate) struct Contact {
     pub(super) left_by: Option<Seal>,
     /// The generation that its own was recovered from, where that is the one we said we belong to.
     pub(super) succeeds: Option<Generation>,
+    /// The generation to which its own has lost a conflict that waits for an operator.
+    pub(super) winner: Option<Winner>,
     /// The greatest number under which it has said who it is.
     pub(super) ping: u64,
     /// The greatest number of ours that it has heard in its present incarnation.
@@ -111,6 +115,7 @@ impl Contact {
             is_formed: false,
             left_by: None,
             succeeds: None,
+            winner: None,
             ping: 0,
             pong: 0,
             answered: 0,
@@ -124,18 +129,16 @@ impl Contact {
 /// The state of merging with other generations.
 #[derive(Debug, Default)]
 pub(crate) struct Merging {
-    /// When a leader asks others next what they weigh.
+    /// The time at which a leader next requests the summaries of other generations.
     pub(super) ask_at: Instant,
-    /// Numbers its questions. Each goes to another member.
+    /// The number of the last request. Each request goes to another member.
     pub(super) round: u64,
-    /// What its own generation weighed when it asked last.
-    pub(super) weight_then: Option<Weight>,
-    /// A leader takes no commands before this instant.
-    pub(super) held_until: Instant,
-    /// It holds none back again before this instant.
-    pub(super) no_hold_before: Instant,
-    /// The last `Sealed` or `Reopened` that it has proposed.
+    /// The index of the last entry that this leader has proposed to change the standing.
     pub(super) proposed: Index,
+    /// The time since which this member has seen at least three voters.
+    pub(super) three_voters_since: Option<Instant>,
+    /// The conflict at the end of the last turn.
+    pub(super) conflict: Option<Conflict>,
     /// When the generation was sealed, as far as the member knows.
     pub(super) sealed_at: Instant,
     /// When another generation has last given something of its state since.
@@ -193,6 +196,7 @@ pub(crate) struct Recovering {
 pub(crate) struct Decision {
     /// The digest of those by whose word that is proved to be right; `None` where it is not.
     pub(super) word: Option<Digest>,
+    pub(super) by_operator: bool,
 }
 
 /// An order to recover without proof.
@@ -201,6 +205,7 @@ pub(crate) struct Order {
     pub(super) until: Instant,
     /// It was given here. Others pass on none that was passed on to them: else none would ever end.
     pub(super) is_own: bool,
+    pub(super) cause: Forced,
 }
 
 /// A round of questions.
@@ -276,6 +281,10 @@ impl Group {
     ) -> Self {
         let is_durable = config.storage == StorageClass::Durable;
         let last = recovered.map_or(Index::ZERO, Recovered::last);
+        // A durable node keeps its key. Another key under its name only means another disk, and the
+        // old disk may still return.
+        let uses_name = !is_durable || smalti_base::mutant!(config, DurableSuccessorByName);
+        let name = identity.name.filter(|_| uses_name);
         let mut ctx = Context {
             rng,
             disk: Disk::new(is_durable, last),
@@ -283,6 +292,7 @@ impl Group {
             relayed: BTreeMap::new(),
             outputs: VecDeque::new(),
             departed: BTreeSet::new(),
+            names: Names::new(identity.peer, name),
         };
         let who = (identity.peer, identity.preference);
         let raft = Raft::start(&mut ctx, now, config.clone(), who, recovered);
@@ -294,6 +304,7 @@ impl Group {
             id: identity.group,
             config,
             own,
+            name,
             ctx,
             stage,
             raft,
@@ -392,6 +403,12 @@ impl Group {
         peer.is_some_and(|peer| peer.may_write) || self.raft.configuration().is_voter(member)
     }
 
+    /// Returns the entries of the log that are not applied yet.
+    pub(super) fn unapplied_entries(&self) -> impl Iterator<Item = &Entry> {
+        let indexes = self.applied.0 + 1..=self.raft.last().index.0;
+        indexes.filter_map(|index| self.raft.log().entry(Index(index)))
+    }
+
     // ---- What is lent to Raft's rules ----
 
     pub(super) fn event(&mut self, event: Event) {
@@ -445,7 +462,7 @@ impl Group {
         }
         if self.raft.is_heartbeat_due(now) {
             self.raft.look_at_members(&mut self.ctx, now);
-            self.settle_rules(now);
+            self.settle_rules();
             self.go_on_merging(now);
         }
         self.note_leader(now);

@@ -42,6 +42,8 @@ pub(crate) struct Survey<'a> {
     pub(crate) answers: &'a BTreeMap<PeerId, Answer>,
     /// Members that were asked and have not answered.
     pub(crate) silent: &'a BTreeSet<Member>,
+    /// The peers that another process has replaced under the same name, each with that process.
+    pub(crate) successors: &'a BTreeMap<PeerId, PeerId>,
 }
 
 /// What a round has found out.
@@ -145,7 +147,8 @@ impl Survey<'_> {
         let remains = if incarnation.peer == self.me.peer {
             self.ours
         } else {
-            let answer = self.answers.get(&incarnation.peer);
+            let peer = self.successor(incarnation).unwrap_or(incarnation.peer);
+            let answer = self.answers.get(&peer);
             let another = answer.filter(|it| it.member != *incarnation);
             let Some(answer) = another.filter(|it| !it.is_of_former_member()) else {
                 return false;
@@ -156,11 +159,24 @@ impl Survey<'_> {
         !remains.has_gone_over && !part.any(|part| part.last > Position::ZERO)
     }
 
+    /// Returns the process that has replaced `member` under the same name.
+    fn successor(&self, member: &Member) -> Option<PeerId> {
+        // A member to which any participant is still connected may be alive.
+        let others = self.answers.values().map(|answer| &answer.remains);
+        let mut connected = others.chain([self.ours]).flat_map(|it| &it.knows);
+        let successor = self.successors.get(&member.peer).copied()?;
+        let is_reachable = connected.any(|it| it.peer == member.peer);
+        (!is_reachable || mutant!(self.config, SuccessorOfReachableMember)).then_some(successor)
+    }
+
     /// Whether an incarnation is over, or never belonged to the generation.
     fn is_over(&self, incarnation: &Member, heeds_former: bool) -> bool {
         // The member that asks lives now: another incarnation of the same peer that is named was before it.
         if incarnation.peer == self.me.peer {
             return *incarnation != self.me;
+        }
+        if self.successor(incarnation).is_some() {
+            return true;
         }
         let is_heeded = |answer: &&Answer| heeds_former || !answer.is_of_former_member();
         let others = self.answers.values().filter(is_heeded);
@@ -314,6 +330,7 @@ mod tests {
             known: &known,
             answers: &answers.collect(),
             silent: &BTreeSet::new(),
+            successors: &BTreeMap::new(),
         }
         .judge()
     }

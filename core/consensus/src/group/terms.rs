@@ -95,7 +95,7 @@ impl Group {
         let known = self.contacts.get(&id);
         let (difference, is_formed) =
             known.map_or((None, false), |it| (it.difference, it.is_formed));
-        self.disconnected(id);
+        self.disconnected(now, id);
         let peer = Peer {
             pulse,
             ..Peer::new(may_write)
@@ -144,8 +144,8 @@ impl Group {
 
     /// A leader whose settings are not those in force puts its own in force. What applying an entry does must not depend on the
     /// settings of the member that applies it: the log says from which entry on they hold.
-    pub(super) fn settle_rules(&mut self, now: Instant) {
-        let Some(in_force) = self.rules.filter(|_| self.takes_commands(now)) else {
+    pub(super) fn settle_rules(&mut self) {
+        let Some(in_force) = self.rules.filter(|_| self.takes_commands()) else {
             return;
         };
         let Some(leading) = self.raft.leading() else {

@@ -8,6 +8,7 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 
 use super::disk::Disk;
+use super::names::Names;
 use crate::{Event, Generation, Index, Intent, LeadershipPreference, Member, Output, Run};
 
 /// Whether the node of a peer is heard, whatever it says in the group.
@@ -38,6 +39,8 @@ pub(crate) struct Peer {
     /// The latest release of the rules that it knows.
     pub(crate) knows: u16,
     pub(crate) pulse: Pulse,
+    /// The time of its last message, or of a later sign of life before it became unresponsive.
+    pub(crate) heard_at: Instant,
 }
 
 impl Peer {
@@ -54,6 +57,7 @@ impl Peer {
             patience: Duration::ZERO,
             knows: 0,
             pulse: Pulse::Unknown,
+            heard_at: Instant::ZERO,
         }
     }
 }
@@ -77,6 +81,7 @@ pub(crate) struct Context {
     pub(crate) outputs: VecDeque<Output>,
     /// Members that have said farewell: they never come back as what they were.
     pub(crate) departed: BTreeSet<Member>,
+    pub(crate) names: Names,
 }
 
 /// Farewells that are remembered, at most. The group forgets those that no longer vote.

@@ -140,6 +140,9 @@ impl Log {
             | Payload::SnapshotPoint
             | Payload::Rules(_)
             | Payload::Sealed { .. }
+            | Payload::Resolved { .. }
+            | Payload::Established
+            | Payload::SharedName(_)
             | Payload::Reopened { .. } => {}
         }
         self.entries.push_back(entry);

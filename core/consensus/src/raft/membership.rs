@@ -237,7 +237,7 @@ impl Raft {
                 && self.is_reachable(ctx, now, member)
                 && self.could_vote(progress);
             let since = progress.kept_up_since.filter(|_| is_willing)?;
-            let is_proven = now.since(since) >= self.probation(member);
+            let is_proven = now.since(since) >= self.probation(ctx, member);
             Some(Contender {
                 member: *member,
                 rank: if is_proven {
@@ -249,12 +249,7 @@ impl Raft {
             })
         });
         let mut all: Vec<Contender> = voters.chain(learners).collect();
-        all.sort_by_key(|it| {
-            (
-                it.member != self.me,
-                configuration.demotions_of(&it.member.peer),
-            )
-        });
+        all.sort_by_key(|it| (it.member != self.me, self.demotions(ctx, &it.member)));
         all
     }
 
@@ -290,7 +285,10 @@ impl Raft {
         // A new leader does not know yet how far the logs of the other members match.
         let needs_snapshot =
             progress.matched.next() < self.log.kept_from() && now.since(leading.since) > timeout;
-        if has_successor(ctx, voter) || now.since(progress.heard_at) > timeout {
+        // The holder of a duplicate name looks like a successor until the voter is heard again.
+        let is_replaced =
+            ctx.successor_of(now, &voter.peer).is_some() && !self.is_reachable(ctx, now, voter);
+        if has_successor(ctx, voter) || is_replaced || now.since(progress.heard_at) > timeout {
             Some(Rank::Failed)
         } else {
             (progress.is_suspect || needs_snapshot).then_some(Rank::Unfit)
@@ -330,11 +328,20 @@ impl Raft {
             || preference == Some(LeadershipPreference::Observer)
     }
 
+    /// Returns the number of demotions of `member` and of its predecessors under the same name. An
+    /// in-memory node in a crash loop has a new key after each restart.
+    fn demotions(&self, ctx: &Context, member: &Member) -> u32 {
+        let configuration = self.log.configuration();
+        let peers = ctx.names.predecessors(member.peer).chain([member.peer]);
+        let counts = peers.map(|peer| configuration.demotions_of(&peer));
+        counts.fold(0, u32::saturating_add)
+    }
+
     /// Returns how long a learner must stay caught up before seats are added for it. The time is
     /// zero at first, and doubles with each demotion (schedule H16).
-    fn probation(&self, member: &Member) -> Duration {
+    fn probation(&self, ctx: &Context, member: &Member) -> Duration {
         let timeout = self.config.election_timeout;
-        match self.log.configuration().demotions_of(&member.peer) {
+        match self.demotions(ctx, member) {
             0 => Duration::ZERO,
             demotions => timeout
                 .saturating_mul(2 << demotions.min(16))

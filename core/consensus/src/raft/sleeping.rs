@@ -232,6 +232,7 @@ impl Raft {
     /// Where it is that of the leader, this member asks the others at once whether they hear it, and does not wait until it misses heartbeats.
     pub(crate) fn on_silent(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
         if let Some(peer) = ctx.peers.get_mut(&id) {
+            peer.heard_at = peer.alive_at(now);
             peer.pulse = Pulse::Silent;
         }
         self.review_soon();

@@ -85,6 +85,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         relayed: BTreeMap::new(),
         outputs: VecDeque::new(),
         departed: BTreeSet::new(),
+        names: super::Names::default(),
     };
     let who = (me.peer, LeadershipPreference::Normal);
     let mut raft = Raft::start(&mut ctx, Instant::ZERO, Config::default(), who, None);

@@ -16,8 +16,8 @@ use super::standing::Standing;
 use crate::{
     Ancestor, ApplyContext, Batch, CommandsIter, Config, Configuration, Entry, FrozenState,
     Generation, Index, Manifest, Outputs, OutputsBuilder, Owner, Payload, Position, RULES_RELEASE,
-    RestoreError, RestoreStep, Rules, Sequence, SessionId, Snapshot, StateMachine, Weight,
-    chunk_digest,
+    Replaced, RestoreError, RestoreStep, Rules, Sequence, SessionId, Snapshot, StateMachine,
+    StorageClass, Summary, Verdict, Version, chunk_digest,
 };
 
 /// About so many bytes are in one chunk of a snapshot.
@@ -49,6 +49,8 @@ pub(crate) struct Replica<S: StateMachine> {
     latest: Latest<S::Frozen>,
     /// Bytes of the entries that were applied since the last snapshot point.
     bytes_since_point: u64,
+    /// Durable states that restores have replaced, and that have no backup yet.
+    replaced: Vec<Replaced>,
 }
 
 /// The latest snapshot.
@@ -61,8 +63,7 @@ enum Latest<F> {
     /// It was made, or installed.
     Made {
         snapshot: Arc<Snapshot>,
-        /// What the generation weighs by it.
-        weight: Weight,
+        summary: Box<Summary>,
     },
 }
 
@@ -143,6 +144,7 @@ impl<S: StateMachine> Replica<S> {
             knows: RULES_RELEASE,
             latest: Latest::None,
             bytes_since_point: 0,
+            replaced: Vec::new(),
         }
     }
 
@@ -172,14 +174,13 @@ impl<S: StateMachine> Replica<S> {
         owner: Owner,
         generation: Generation,
         position: Position,
-        ancestor: Ancestor,
+        (ancestor, by_operator): (Ancestor, bool),
     ) -> Option<Arc<Snapshot>> {
         self.owner = owner;
         // The member that they were of is another one now.
         self.sessions = Sessions::default();
         self.restoring = Restoring::default();
-        let voters = self.configuration.old_voters().count();
-        self.standing = self.standing.recovered(ancestor, voters);
+        self.standing = self.standing.recovered(&self.config, ancestor, by_operator);
         self.applied = position;
         self.generation = Some(generation);
         let configuration = Configuration {
@@ -191,7 +192,7 @@ impl<S: StateMachine> Replica<S> {
         let snapshot = Arc::new(self.frozen(generation).to_snapshot()?);
         self.latest = Latest::Made {
             snapshot: Arc::clone(&snapshot),
-            weight: self.standing.weight(generation, self.commands),
+            summary: Box::new(self.standing.summary(generation)),
         };
         Some(snapshot)
     }
@@ -260,7 +261,7 @@ impl<S: StateMachine> Replica<S> {
         self.commands
     }
 
-    /// Whether the generation goes on, and what it weighs.
+    /// Returns the state that decides conflicts.
     pub(crate) const fn standing(&self) -> &Standing {
         &self.standing
     }
@@ -323,13 +324,20 @@ impl<S: StateMachine> Replica<S> {
                 };
                 self.apply_batch(context, batch, report);
             }
-            Payload::Sealed { .. } | Payload::Reopened { .. } => self.judge(entry),
+            Payload::Sealed { .. }
+            | Payload::Reopened { .. }
+            | Payload::Resolved { .. }
+            | Payload::Established
+            | Payload::SharedName(_) => {
+                if let Some(ours) = self.generation {
+                    self.standing
+                        .apply(&self.config, ours, self.commands, entry);
+                }
+            }
             Payload::Confirmed => self.standing.confirm(),
             Payload::Rules(rules) => self.rules = *rules,
             Payload::Blank | Payload::SnapshotPoint => {}
         }
-        let voters = self.configuration.old_voters().count();
-        self.standing.weigh(self.commands, voters);
         self.applied = entry.position();
         // Every member freezes at the same indexes, so that one snapshot may be had from several of them: all
         // have counted the same entries since the last one, which may also have come from another.
@@ -342,12 +350,29 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// An entry that says whether the generation goes on, judged by what lies before it.
-    fn judge(&mut self, entry: &Entry) {
-        if let Some(ours) = self.generation {
-            let commands = self.commands;
-            self.standing.judge(&self.config, ours, commands, entry);
-        }
+    /// Returns whether replacing the state would remove writes from the disk.
+    pub(crate) fn needs_backup(&self) -> bool {
+        self.config.storage == StorageClass::Durable
+            && self.standing.has_writes()
+            && !mutant!(self.config, ReplacedWithoutBackup)
+    }
+
+    /// Returns the version of the state, or `None` before the first entry.
+    fn version(&self) -> Option<Version> {
+        Some(Version {
+            generation: self.generation?,
+            index: self.applied.index,
+        })
+    }
+
+    /// Returns a backup of the state, or `None` if the state could not be restored from it.
+    pub(crate) fn backup(&self) -> Option<Replaced> {
+        backup(&self.state, self.version())
+    }
+
+    /// Returns the durable states that restores have replaced since the last call.
+    pub(crate) fn take_replaced(&mut self) -> Vec<Replaced> {
+        std::mem::take(&mut self.replaced)
     }
 
     fn configure(&mut self, at: Index, configuration: Configuration) {
@@ -374,6 +399,7 @@ impl<S: StateMachine> Replica<S> {
         batch: &Batch,
         report: &mut impl FnMut(Applied),
     ) {
+        let backed_up = self.version().filter(|_| self.needs_backup());
         let config = &self.config;
         let id = batch.session;
         // Created here, a session that had ended would begin anew, and what it applied before with it.
@@ -433,9 +459,16 @@ impl<S: StateMachine> Replica<S> {
             sequence = sequence.next();
         }
         loop {
+            let mut is_restored = false;
             let outputs = if are_steps {
+                // A state that cannot be encoded has no backup. A restore is the way to repair it.
+                let mut on_replace = |state: &S| {
+                    is_restored = true;
+                    self.replaced.extend(backup(state, backed_up));
+                };
+                let state = &mut self.state;
                 self.restoring
-                    .apply(&mut self.state, context, id, &mut commands)
+                    .apply(state, context, id, &mut commands, &mut on_replace)
             } else {
                 run(&mut self.state, context, &mut commands)
             };
@@ -444,6 +477,10 @@ impl<S: StateMachine> Replica<S> {
             }
             let applied = outputs.iter().flatten().count();
             self.commands = self.commands.saturating_add(applied as u64);
+            if is_restored || (applied > 0 && !are_steps) {
+                let ApplyContext { term, index, .. } = context;
+                self.standing.note_write(Position { term, index });
+            }
             if is_own {
                 report(Applied::Ended {
                     session: id,
@@ -489,11 +526,11 @@ impl<S: StateMachine> Replica<S> {
     /// proportional to the state; the same afterwards. `None` where there was no such point, or the state could not be restored.
     pub(crate) fn snapshot(&mut self) -> Option<Arc<Snapshot>> {
         if let Latest::Frozen(frozen) = &self.latest {
-            let weight = frozen.weight();
+            let summary = Box::new(frozen.summary());
             self.latest = match frozen.to_snapshot() {
                 Some(snapshot) => Latest::Made {
                     snapshot: Arc::new(snapshot),
-                    weight,
+                    summary,
                 },
                 None => Latest::None,
             };
@@ -504,10 +541,9 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// What the generation weighs, as far as its log is applied; `None` before its first entry.
-    pub(crate) fn weight(&self) -> Option<Weight> {
-        let generation = self.generation?;
-        Some(self.standing.weight(generation, self.commands))
+    /// Returns the summary of the applied log, or `None` before the first entry.
+    pub(crate) fn summary(&self) -> Option<Summary> {
+        Some(self.standing.summary(self.generation?))
     }
 
     /// The latest snapshot, or one of the present state where there is none yet.
@@ -518,19 +554,20 @@ impl<S: StateMachine> Replica<S> {
         self.snapshot()
     }
 
-    /// A snapshot by which the generation weighs more than `than`: the latest one, or the present state where that
-    /// weighs no more. `None` where the present state weighs no more either.
-    pub(crate) fn snapshot_above(&mut self, than: &Weight) -> Option<Arc<Snapshot>> {
+    /// Returns a snapshot to which the members of the generation `loser` may switch. It is the
+    /// latest snapshot if that suffices, and otherwise a snapshot of the current state.
+    pub(crate) fn snapshot_above(&mut self, loser: &Summary) -> Option<Arc<Snapshot>> {
         let generation = self.generation?;
-        if self.weight()? <= *than {
+        let wins = |ours: Summary| loser.verdict(&ours, &self.config) == Verdict::Switch;
+        if !wins(self.summary()?) {
             return None;
         }
         let latest = match &self.latest {
             Latest::None => None,
-            Latest::Frozen(frozen) => Some(frozen.weight()),
-            Latest::Made { weight, .. } => Some(*weight),
+            Latest::Frozen(frozen) => Some(frozen.summary()),
+            Latest::Made { summary, .. } => Some(**summary),
         };
-        if latest <= Some(*than) {
+        if !latest.is_some_and(wins) {
             self.latest = Latest::Frozen(Box::new(self.frozen(generation)));
         }
         self.snapshot()
@@ -577,10 +614,18 @@ impl<S: StateMachine> Replica<S> {
         self.bytes_since_point = header.bytes_since_point;
         self.latest = Latest::Made {
             snapshot: Arc::clone(snapshot),
-            weight: self.standing.weight(manifest.generation, self.commands),
+            summary: Box::new(self.standing.summary(manifest.generation)),
         };
         Ok(())
     }
+}
+
+/// Returns a backup of `state`, unless `version` is `None` or the state could not be restored.
+fn backup<S: StateMachine>(state: &S, version: Option<Version>) -> Option<Replaced> {
+    Some(Replaced {
+        version: version?,
+        state: state.freeze().chunks(CHUNK_LEN)?,
+    })
 }
 
 /// Has `state` apply the next commands, and gives what came of them: of all that are left, unless their outputs are
@@ -615,8 +660,8 @@ fn run<S: StateMachine>(
 }
 
 impl<F> Frozen<F> {
-    const fn weight(&self) -> Weight {
-        self.standing.weight(self.generation, self.commands)
+    const fn summary(&self) -> Summary {
+        self.standing.summary(self.generation)
     }
 }
 
@@ -654,7 +699,7 @@ impl<F: FrozenState> Frozen<F> {
 
 /// What a snapshot says of its generation.
 pub(crate) struct Origin {
-    pub(crate) weight: Weight,
+    pub(crate) summary: Summary,
     standing: Standing,
 }
 
@@ -665,7 +710,7 @@ impl Origin {
         let header = parse(snapshot)?.header;
         let generation = snapshot.manifest.generation;
         Ok(Self {
-            weight: header.standing.weight(generation, header.commands),
+            summary: header.standing.summary(generation),
             standing: header.standing,
         })
     }
@@ -706,7 +751,7 @@ fn parse(snapshot: &Snapshot) -> Result<Parsed<'_>, RestoreError> {
     let (header, rest): (Header, _) =
         postcard::take_from_bytes(first).map_err(|error| unreadable(&error))?;
     if !header.standing.is_sound() {
-        return Err(unreadable(&"it continues too many others"));
+        return Err(unreadable(&"too many ancestors or shared names"));
     }
     let split = (header.session_chunks as usize).max(1);
     let (sessions, state) = chunks
@@ -1184,13 +1229,12 @@ mod tests {
         assert_eq!(items(&before), [b"a"]);
     }
 
-    /// What another generation weighs with so many commands.
-    fn heavy(commands: u64) -> Weight {
-        Weight {
-            is_established: true,
-            commands,
-            voters: 3,
-            generation: Generation(Digest::from_bytes([0xff; 32])),
+    /// Returns another generation with this epoch and last write.
+    fn rival(epoch: u32, last_write: Position) -> Summary {
+        Summary {
+            epoch,
+            last_write,
+            ..Summary::empty(Generation(Digest::from_bytes([0; 32])))
         }
     }
 
@@ -1205,7 +1249,9 @@ mod tests {
             &mut replica,
             vec![
                 commands(2, 1, &[b"a"]),
-                Payload::Sealed { target: heavy(2) },
+                Payload::Sealed {
+                    target: Box::new(rival(1, position(2))),
+                },
                 commands(3, 1, &[b"void"]),
                 Payload::SnapshotPoint,
             ],
@@ -1220,7 +1266,7 @@ mod tests {
             );
             assert_eq!(void, []);
             let seal = replica.standing().phase().seal().unwrap();
-            assert_eq!((seal.at, seal.weight.commands), (position(5), 1));
+            assert_eq!((seal.at, seal.commands), (position(5), 1));
             assert_eq!(items(replica), [b"a"]);
             let again = apply_all(
                 replica,
@@ -1232,31 +1278,20 @@ mod tests {
             assert_eq!(again, [ended(2, output(11, 1))]);
             assert_eq!(items(replica), [b"a", b"b"]);
         }
-        assert_eq!(other.weight(), replica.weight());
+        assert_eq!(other.summary(), replica.summary());
     }
 
     #[test]
-    fn a_snapshot_is_as_heavy_as_it_is_asked_to_be_or_there_is_none() {
+    fn a_loser_is_served_only_a_snapshot_to_which_it_yields() {
         let mut replica = with_sessions(4);
-        apply_all(
-            &mut replica,
-            vec![commands(2, 1, &[b"a"]), commands(2, 2, &[b"b"])],
-        );
-        let than = |commands| Weight {
-            generation: Generation(Digest::from_bytes([0; 32])),
-            voters: 1,
-            is_established: false,
-            ..heavy(commands)
-        };
-        let index_above = |replica: &mut Replica<List>, commands| {
-            let snapshot = replica.snapshot_above(&than(commands))?;
-            let origin = Origin::of(&snapshot).unwrap();
-            assert!(origin.weight > than(commands));
+        apply_all(&mut replica, vec![Payload::Blank, commands(2, 1, &[b"a"])]);
+        let mut served = |loser: Summary| {
+            let snapshot = replica.snapshot_above(&loser)?;
             Some(snapshot.manifest.position.index.0)
         };
-        assert_eq!(index_above(&mut replica, 0), Some(4), "the latest one");
-        assert_eq!(index_above(&mut replica, 2), Some(5), "the present state");
-        assert_eq!(index_above(&mut replica, 3), None);
+        assert_eq!(served(rival(0, Position::ZERO)), Some(4), "the latest one");
+        assert_eq!(served(rival(0, position(2))), Some(5), "the current state");
+        assert_eq!(served(rival(1, position(2))), None);
     }
 
     #[test]

@@ -359,6 +359,11 @@ impl Client {
         self.end_queued(&Outcome::Rejected(Rejection::Stopped));
     }
 
+    /// Rejects all calls that were never sent. The log decides the outcome of the others.
+    pub(crate) fn reject_queued(&mut self, why: Rejection) {
+        self.end_queued(&Outcome::Rejected(why));
+    }
+
     /// Ends all calls that were never sent.
     fn end_queued(&mut self, outcome: &Outcome) {
         for queued in std::mem::take(&mut self.queue) {

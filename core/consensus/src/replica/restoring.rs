@@ -18,13 +18,14 @@ pub(super) struct Restoring {
 }
 
 impl Restoring {
-    /// Applies steps that came in one session, all of them.
+    /// Applies all `steps` of one session. Calls `on_replace` before a step replaces the state.
     pub(super) fn apply<S: StateMachine>(
         &mut self,
         state: &mut S,
         context: ApplyContext,
         session: SessionId,
         steps: &mut CommandsIter<'_>,
+        on_replace: &mut dyn FnMut(&S),
     ) -> Outputs {
         let mut outputs = OutputsBuilder::default();
         for step in steps {
@@ -32,7 +33,7 @@ impl Restoring {
                 outputs.push_given_up();
                 continue;
             };
-            let outcome = self.step(state, context, session, step);
+            let outcome = self.step(state, context, session, step, on_replace);
             outputs
                 .push_with(|buffer| wire::encode_into(&outcome, buffer))
                 .expect("words can always be encoded");
@@ -46,6 +47,7 @@ impl Restoring {
         context: ApplyContext,
         session: SessionId,
         step: &[u8],
+        on_replace: &mut dyn FnMut(&S),
     ) -> RestoreOutcome {
         match wire::decode(step) {
             Ok(RestoreStep::Part { after, bytes }) => self.take(session, after, bytes),
@@ -61,7 +63,10 @@ impl Restoring {
                 let chunks = wire::decode::<Vec<Bytes>>(&bytes);
                 let put = chunks
                     .map_err(|error| error.to_string())
-                    .and_then(|chunks| state.put_back(context, &chunks).map_err(|error| error.0));
+                    .and_then(|chunks| {
+                        on_replace(state);
+                        state.put_back(context, &chunks).map_err(|error| error.0)
+                    });
                 put.map_or_else(RestoreOutcome::Refused, |()| RestoreOutcome::Done)
             }
             Err(error) => RestoreOutcome::Refused(error.to_string()),

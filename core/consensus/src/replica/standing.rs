@@ -1,29 +1,38 @@
-//! Whether a generation goes on once it has met another one of the same group, by its own log.
+//! The replicated state that decides conflicts between generations.
 //!
-//! Two generations of a group can form apart and meet. The lighter one ends by one entry of its log,
-//! [`Payload::Sealed`], and its members go over to the heavier one. Every member judges that entry where it
-//! lies in the log, whatever the leader knew that proposed it. A weight never falls, so no two generations
-//! end in favour of each other, nor do more of them in a circle. The book's page on consensus has the details.
+//! The loser of a conflict appends [`Payload::Sealed`]. Every member evaluates that entry at its
+//! position in the log, regardless of what the leader knew when it proposed the entry. A write that
+//! was acknowledged between the comparison and the entry is therefore taken into account.
 
 use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 use smalti_base::time::WallTime;
 
-use crate::{Ancestor, Config, Entry, Generation, Genesis, Payload, Phase, Seal, Weight};
+use crate::{
+    Ancestor, Config, Entry, Generation, Genesis, LastWrite, Payload, Phase, Position, Seal,
+    SharedNames, StorageClass, Summary, Verdict, Winner,
+};
 
-/// The most generations that one remembers to continue; the oldest are forgotten first.
+/// The maximum number of remembered ancestors. The oldest is forgotten first.
 const ANCESTORS_MAX: usize = 16;
 
-/// Whether a generation goes on, and what it weighs. A function of its log alone.
+/// A generation's phase and the inputs of its [`Summary`]. It is a function of the log alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Standing {
-    phase: Phase,
+    /// Set while the members switch to another generation.
+    seal: Option<Seal>,
+    /// Set while the generation has durable writes that the winner of a conflict lacks. It stays
+    /// set under a seal, so that the generation does not reopen if the switch fails.
+    winner: Option<Winner>,
     epoch: u32,
     created_at: WallTime,
     is_confirmed: bool,
     is_established: bool,
-    voters: u32,
-    /// The generations that it continues, the latest one last.
+    last_write: Position,
+    inherited: Option<LastWrite>,
+    overrules: Option<Generation>,
+    shared_names: SharedNames,
+    /// The generations from which this one was recovered, the latest last.
     ancestors: Vec<Ancestor>,
 }
 
@@ -50,37 +59,76 @@ impl Standing {
         self.is_confirmed = true;
     }
 
-    pub(crate) const fn phase(&self) -> &Phase {
-        &self.phase
+    pub(crate) const fn is_established(&self) -> bool {
+        self.is_established
+    }
+
+    pub(crate) const fn shared_names(&self) -> &SharedNames {
+        &self.shared_names
+    }
+
+    pub(crate) const fn phase(&self) -> Phase {
+        match (self.seal, self.winner) {
+            (Some(seal), _) => Phase::Sealed(seal),
+            (None, Some(winner)) => Phase::Conflicted(winner),
+            (None, None) => Phase::Open,
+        }
+    }
+
+    pub(crate) const fn seal(&self) -> Option<&Seal> {
+        self.seal.as_ref()
+    }
+
+    /// Returns the winner of the conflict that keeps this durable generation closed.
+    pub(crate) const fn winner(&self) -> Option<Winner> {
+        self.winner
     }
 
     pub(crate) const fn is_open(&self) -> bool {
-        matches!(self.phase, Phase::Open)
+        self.seal.is_none() && self.winner.is_none()
     }
 
-    /// The standing of a generation that continues this one, which had so many voters last. It is open, whatever this one
-    /// was: members that had gone over would not be missing it.
-    pub(crate) fn recovered(&self, ancestor: Ancestor, voters: usize) -> Self {
+    /// Returns whether the state contains a write.
+    pub(crate) fn has_writes(&self) -> bool {
+        self.last_write != Position::ZERO || self.inherited.is_some()
+    }
+
+    /// Records that the entry at `position` has changed the application's state.
+    pub(crate) const fn note_write(&mut self, position: Position) {
+        self.last_write = position;
+    }
+
+    /// Returns the standing of a generation that is recovered from this one.
+    ///
+    /// A seal is lifted, because the members that needed the recovery could not switch. A conflict
+    /// remains, because only `resolve` may choose between two sets of durable writes.
+    pub(crate) fn recovered(&self, config: &Config, ancestor: Ancestor, by_operator: bool) -> Self {
         let mut standing = Self {
-            phase: Phase::Open,
+            seal: None,
+            winner: self
+                .winner
+                .filter(|_| !mutant!(config, ConflictEndsWithRecovery)),
+            last_write: Position::ZERO,
+            inherited: self.summary(ancestor.generation).latest_write(),
             ..self.clone()
         };
+        if by_operator && standing.is_open() {
+            standing.epoch = standing.epoch.saturating_add(1);
+        }
         standing.ancestors.push(ancestor);
         if standing.ancestors.len() > ANCESTORS_MAX {
             standing.ancestors.remove(0);
         }
-        // Commands that were applied behind the last entry weighed count now.
-        standing.weigh(ancestor.commands, voters);
         standing
     }
 
-    /// What is remembered of a generation that this one continues.
+    /// Returns the record of an ancestor.
     pub(crate) fn ancestor(&self, generation: &Generation) -> Option<Ancestor> {
         let mut all = self.ancestors.iter();
         all.find(|of| of.generation == *generation).copied()
     }
 
-    /// The generations that this one continues, as far as they are remembered.
+    /// Returns the remembered ancestors.
     pub(crate) fn ancestors(&self) -> impl Iterator<Item = Generation> {
         self.ancestors.iter().map(|ancestor| ancestor.generation)
     }
@@ -89,57 +137,85 @@ impl Standing {
         self.ancestor(generation).is_some()
     }
 
-    /// Whether it can have come about: asked of what comes from elsewhere.
-    pub(crate) fn is_sound(&self) -> bool {
-        self.ancestors.len() <= ANCESTORS_MAX
+    /// Returns whether a standing from another member is within the size limits.
+    pub(crate) const fn is_sound(&self) -> bool {
+        self.ancestors.len() <= ANCESTORS_MAX && self.shared_names.is_sound()
     }
 
-    /// Takes note that there are so many commands and voters after an entry.
-    ///
-    /// Not behind a seal: the members that go over become voters of the heavier generation, which may be sealed itself by
-    /// then. If they made it heavier still, it could end for a generation that has ended for it.
-    pub(crate) fn weigh(&mut self, commands: u64, voters: usize) {
-        if self.is_open() {
-            self.is_established |= commands > 0 && voters > 1;
-            self.voters = self.voters.max(u32::try_from(voters).unwrap_or(u32::MAX));
-        }
-    }
-
-    /// The weight of `generation`, whose log this is, after so many commands.
-    pub(crate) const fn weight(&self, generation: Generation, commands: u64) -> Weight {
-        Weight {
-            is_established: self.is_established,
-            commands,
-            voters: self.voters,
+    /// Returns the summary of `generation`, to which this standing belongs.
+    pub(crate) const fn summary(&self, generation: Generation) -> Summary {
+        Summary {
             generation,
+            epoch: self.epoch,
+            is_established: self.is_established,
+            created_at: self.created_at,
+            recoveries: self.ancestors.len() as u8,
+            last_write: self.last_write,
+            inherited: self.inherited,
+            overrules: self.overrules,
         }
     }
 
-    /// Judges an entry of the log of `ours`, before which so many commands were applied.
-    pub(crate) fn judge(
+    /// Returns whether a [`Payload::Sealed`] for `target` would have an effect now.
+    pub(crate) fn yields_to(&self, config: &Config, ours: Generation, target: &Summary) -> bool {
+        self.seal.is_none()
+            && match self.summary(ours).verdict(target, config) {
+                Verdict::Stay => false,
+                Verdict::Switch => true,
+                // A `resolve` must exceed the highest epoch of all winners.
+                Verdict::AwaitOperator => self.winner.is_none_or(|it| it.epoch < target.epoch),
+            }
+    }
+
+    /// Applies an entry of the generation `ours`, which has applied `commands` commands before.
+    pub(crate) fn apply(
         &mut self,
         config: &Config,
         ours: Generation,
         commands: u64,
         entry: &Entry,
     ) {
-        match (&entry.payload, self.phase) {
-            (Payload::Sealed { target }, Phase::Open) => {
-                // By what lies before the entry, not by what the leader had applied when it proposed it: commands that
-                // were acknowledged in between may have made this generation the heavier one.
-                let weight = self.weight(ours, commands);
-                if weight < *target || mutant!(config, SealedWhateverItsWeight) {
-                    self.phase = Phase::Sealed(Seal {
-                        weight,
+        match &entry.payload {
+            Payload::Sealed { target } => {
+                let is_unchecked = self.is_open() && mutant!(config, SealNotRevalidated);
+                if self.yields_to(config, ours, target) || is_unchecked {
+                    let seal = Seal {
+                        summary: self.summary(ours),
+                        commands,
                         into: target.generation,
                         at: entry.position(),
-                    });
+                    };
+                    self.yield_to(config, seal, target);
                 }
             }
-            (Payload::Reopened { seal }, Phase::Sealed(ours)) if ours.at == *seal => {
-                self.phase = Phase::Open;
+            Payload::Reopened { seal } if self.seal.is_some_and(|it| it.at == *seal) => {
+                self.seal = None;
+                if mutant!(config, ConflictEndsWithReopening) {
+                    self.winner = None;
+                }
             }
+            // The rank must not rise under a seal, because members may already have switched.
+            Payload::Resolved { discard, epoch } if self.seal.is_none() => {
+                self.epoch = self.epoch.max(*epoch).saturating_add(1);
+                self.overrules = Some(*discard);
+                self.winner = None;
+            }
+            Payload::Established if self.is_open() => self.is_established = true,
+            Payload::SharedName(name) => self.shared_names.insert(*name),
             _ => {}
+        }
+    }
+
+    fn yield_to(&mut self, config: &Config, seal: Seal, target: &Summary) {
+        if config.storage == StorageClass::Durable && !target.includes(&seal.summary, config) {
+            let epoch = self.winner.map_or(0, |it| it.epoch).max(target.epoch);
+            self.winner = Some(Winner {
+                generation: target.generation,
+                epoch,
+            });
+        }
+        if seal.summary.verdict(target, config) != Verdict::AwaitOperator {
+            self.seal = Some(seal);
         }
     }
 }
@@ -149,127 +225,133 @@ mod tests {
     use smalti_base::id::Digest;
 
     use super::*;
-    use crate::{Index, Position, Term};
+    use crate::{Index, Term};
 
     const OURS: Generation = generation(5);
+    const THEIRS: Generation = generation(9);
 
-    const fn generation(n: u8) -> Generation {
-        Generation(Digest::from_bytes([n; 32]))
+    const fn generation(number: u8) -> Generation {
+        Generation(Digest::from_bytes([number; 32]))
     }
 
-    fn at(index: u64) -> Position {
+    const fn at(index: u64) -> Position {
         Position {
             term: Term(1),
             index: Index(index),
         }
     }
 
-    fn entry(index: u64, payload: Payload) -> Entry {
+    fn durable() -> Config {
+        Config {
+            storage: StorageClass::Durable,
+            ..Config::default()
+        }
+    }
+
+    fn apply(standing: &mut Standing, index: u64, payload: Payload) {
         let Position { term, index } = at(index);
-        Entry {
+        let entry = Entry {
             term,
             index,
             payload,
-        }
-    }
-
-    fn weight(is_established: bool, commands: u64, voters: u32, of: u8) -> Weight {
-        Weight {
-            is_established,
-            commands,
-            voters,
-            generation: generation(of),
-        }
-    }
-
-    fn seal(standing: &mut Standing, index: u64, commands: u64, target: Weight) {
-        let sealed = entry(index, Payload::Sealed { target });
-        standing.judge(&Config::default(), OURS, commands, &sealed);
-    }
-
-    fn reopen(standing: &mut Standing, index: u64, seal: u64) {
-        let reopened = entry(index, Payload::Reopened { seal: at(seal) });
-        standing.judge(&Config::default(), OURS, 3, &reopened);
-    }
-
-    #[test]
-    fn a_seal_counts_where_the_log_weighs_less_than_its_target_up_to_there() {
-        // A generation with three commands, of which there was never more than one voter.
-        for (target, is_sealed) in [
-            (weight(false, 2, 9, 9), false),
-            (weight(false, 3, 1, 4), false),
-            (weight(false, 3, 1, 6), true),
-            (weight(false, 3, 2, 4), true),
-            (weight(false, 4, 1, 4), true),
-            (weight(true, 1, 2, 4), true),
-        ] {
-            let mut standing = Standing::default();
-            standing.weigh(3, 1);
-            seal(&mut standing, 7, 3, target);
-            let expected = Seal {
-                weight: weight(false, 3, 1, 5),
-                into: target.generation,
-                at: at(7),
-            };
-            assert_eq!(standing.phase().seal(), is_sealed.then_some(expected));
-        }
-    }
-
-    #[test]
-    fn a_newcomer_alone_never_displaces_a_group_with_data() {
-        let lone = weight(false, 1_000, 1, 9);
-        let mut group = Standing::default();
-        group.weigh(1, 3);
-        seal(&mut group, 7, 1, lone);
-        assert!(group.is_open());
-        // A group without data has nothing to lose.
-        let mut empty = Standing::default();
-        empty.weigh(0, 3);
-        seal(&mut empty, 7, 0, lone);
-        assert!(!empty.is_open());
-    }
-
-    #[test]
-    fn nothing_behind_a_seal_counts_until_it_is_reopened() {
-        let mut standing = Standing::default();
-        standing.weigh(3, 1);
-        seal(&mut standing, 7, 3, weight(true, 9, 3, 9));
-        let sealed = standing.clone();
-        standing.weigh(3, 5);
-        seal(&mut standing, 8, 3, weight(true, 99, 3, 9));
-        reopen(&mut standing, 9, 8);
-        assert_eq!(standing, sealed);
-        reopen(&mut standing, 10, 7);
-        standing.weigh(3, 5);
-        assert_eq!(standing.weight(OURS, 3), weight(true, 3, 5, 5));
-        assert!(standing.is_open());
-        // The same again means nothing, and another seal counts.
-        reopen(&mut standing, 11, 7);
-        seal(&mut standing, 12, 3, weight(true, 9, 3, 9));
-        assert_eq!(standing.phase().seal().map(|it| it.at), Some(at(12)));
-    }
-
-    #[test]
-    fn a_generation_that_continues_another_has_its_weight_and_is_open() {
-        let ancestor = |n, commands| Ancestor {
-            generation: generation(n),
-            at: at(9),
-            commands,
-            word: Some(Digest::from_bytes([n; 32])),
         };
-        let mut before = Standing::default();
-        before.weigh(3, 1);
-        seal(&mut before, 7, 3, weight(true, 9, 3, 9));
-        let after = before.recovered(ancestor(1, 3), 3);
-        assert!(after.is_open() && after.weight(OURS, 3).is_established);
-        assert!(after.descends_from(&generation(1)) && !after.descends_from(&generation(2)));
-        let empty = Standing::default().recovered(ancestor(1, 0), 3);
-        assert!(!empty.weight(OURS, 0).is_established);
-        let mut last = after;
-        for n in 2..=ANCESTORS_MAX as u8 + 1 {
-            last = last.recovered(ancestor(n, 3), 1);
+        standing.apply(&durable(), OURS, 0, &entry);
+    }
+
+    /// Returns a seal for a generation that has writes and outranks `OURS`.
+    fn sealed(epoch: u32, overrules: Option<Generation>) -> Payload {
+        let target = Box::new(Summary {
+            epoch,
+            overrules,
+            last_write: at(4),
+            ..Summary::empty(THEIRS)
+        });
+        Payload::Sealed { target }
+    }
+
+    const fn resolved(epoch: u32) -> Payload {
+        let discard = THEIRS;
+        Payload::Resolved { discard, epoch }
+    }
+
+    const fn conflicted(epoch: u32) -> Phase {
+        let generation = THEIRS;
+        Phase::Conflicted(Winner { generation, epoch })
+    }
+
+    fn ancestor(number: u8) -> Ancestor {
+        Ancestor {
+            generation: generation(number),
+            at: at(9),
+            word: None,
         }
-        assert!(last.is_sound() && last.weight(OURS, 3).is_established);
-        assert!(!last.descends_from(&generation(1)) && last.descends_from(&generation(2)));
+    }
+
+    fn in_conflict() -> Standing {
+        let mut standing = Standing::default();
+        standing.note_write(at(3));
+        apply(&mut standing, 7, sealed(2, None));
+        assert_eq!(standing.phase(), conflicted(2));
+        standing
+    }
+
+    #[test]
+    fn nothing_changes_under_a_seal_until_it_is_lifted() {
+        let mut standing = Standing::default();
+        apply(&mut standing, 7, sealed(0, None));
+        let before = standing.clone();
+        assert_eq!(before.seal().map(|it| it.at), Some(at(7)));
+        apply(&mut standing, 8, sealed(3, None));
+        apply(&mut standing, 9, Payload::Established);
+        apply(&mut standing, 10, resolved(0));
+        apply(&mut standing, 11, Payload::Reopened { seal: at(8) });
+        assert_eq!(standing, before);
+        apply(&mut standing, 12, Payload::Reopened { seal: at(7) });
+        assert_eq!(standing, Standing::default());
+    }
+
+    #[test]
+    fn a_resolved_loser_outranks_the_winner() {
+        let mut standing = in_conflict();
+        apply(&mut standing, 8, resolved(2));
+        apply(&mut standing, 9, sealed(2, None));
+        assert_eq!((standing.phase(), standing.epoch()), (Phase::Open, 3));
+    }
+
+    #[test]
+    fn a_conflict_returns_if_the_switch_after_a_resolve_fails() {
+        let mut standing = in_conflict();
+        apply(&mut standing, 8, sealed(3, Some(OURS)));
+        assert!(standing.seal().is_some());
+        apply(&mut standing, 9, Payload::Reopened { seal: at(8) });
+        assert_eq!(standing.phase(), conflicted(3));
+    }
+
+    #[test]
+    fn only_an_operators_recovery_of_an_open_generation_increments_the_epoch() {
+        let recover = |from: &Standing, by_operator| {
+            let standing = from.recovered(&durable(), ancestor(5), by_operator);
+            (standing.phase(), standing.epoch())
+        };
+        assert_eq!(recover(&Standing::default(), false), (Phase::Open, 0));
+        assert_eq!(recover(&Standing::default(), true), (Phase::Open, 1));
+        assert_eq!(recover(&in_conflict(), true), (conflicted(2), 0));
+    }
+
+    #[test]
+    fn recoveries_inherit_the_last_write_and_forget_the_oldest_ancestor() {
+        let mut standing = Standing::default();
+        standing.note_write(at(3));
+        apply(&mut standing, 4, Payload::Established);
+        for number in 1..=ANCESTORS_MAX as u8 + 1 {
+            standing = standing.recovered(&durable(), ancestor(number), false);
+        }
+        let inherited = LastWrite {
+            generation: generation(1),
+            at: at(3),
+        };
+        assert_eq!(standing.summary(OURS).latest_write(), Some(inherited));
+        assert!(standing.is_sound() && standing.is_established());
+        assert!(!standing.descends_from(&generation(1)) && standing.descends_from(&generation(2)));
     }
 }

@@ -31,8 +31,6 @@ pub(super) struct Origin {
     pub(super) parent: Generation,
     /// Where the log ended that it goes on from.
     pub(super) at: Position,
-    /// The one before had several voters at some time.
-    pub(super) was_group: bool,
 }
 
 /// What the members of one generation have agreed on.
@@ -69,9 +67,6 @@ pub struct Agreed {
     duplicates: u64,
     /// Committed voters, and where.
     configurations: Vec<(Index, Configuration)>,
-    /// A member that had committed something had several voters: the entry that says so may have been compacted in
-    /// the step that committed it.
-    had_several_voters: bool,
     replaced: u64,
     members: BTreeSet<Member>,
 }
@@ -105,7 +100,6 @@ impl Agreed {
             commands: BTreeMap::new(),
             duplicates: 0,
             configurations: Vec::new(),
-            had_several_voters: false,
             replaced: 0,
             members: BTreeSet::new(),
         }
@@ -237,7 +231,10 @@ impl Agreed {
                     *first = entry.index.min(*first);
                 }
             }
-            Payload::Sealed { .. } | Payload::Reopened { .. } => self.merging.commit(entry),
+            Payload::Sealed { .. } | Payload::Reopened { .. } | Payload::Resolved { .. } => {
+                self.merging.commit(entry)
+            }
+            Payload::Established | Payload::SharedName(_) => {}
             Payload::Blank
             | Payload::Confirmed
             | Payload::Open(_)
@@ -310,11 +307,6 @@ impl Agreed {
         );
     }
 
-    /// A member that has committed something goes by these voters.
-    pub(super) fn has_voters(&mut self, configuration: &Configuration) {
-        self.had_several_voters |= configuration.voters.len() > 1;
-    }
-
     // ---- What was seen ----
 
     /// The last index known to be committed.
@@ -333,27 +325,6 @@ impl Agreed {
     #[must_use]
     pub fn members(&self) -> &BTreeSet<Member> {
         &self.members
-    }
-
-    /// Whether it had several voters at some time.
-    #[must_use]
-    pub fn had_several_voters(&self) -> bool {
-        self.had_several_voters || self.origin.is_some_and(|origin| origin.was_group)
-    }
-
-    /// Whether its creation had several voters, and it had commands and several voters at one time before `end`. What a voter has written
-    /// after the others had left weighs no more than what a newcomer has written alone.
-    pub(super) fn had_data_as_a_group(&self, end: Index) -> bool {
-        let has_several = |(_, of): &(Index, Configuration)| of.voters.len() > 1;
-        let before = |index: Index| self.configurations.partition_point(|(at, _)| *at < index);
-        let created = self
-            .configurations
-            .first()
-            .filter(|(at, _)| *at == Index(1));
-        let first_command = self.effects.values().map(|(index, _)| *index).min();
-        let in_force = before(first_command.unwrap_or(Index(1))).saturating_sub(1);
-        let mut since = self.configurations[..before(end)].iter().skip(in_force);
-        created.is_some_and(has_several) && since.any(has_several)
     }
 
     /// The last voters known to be committed.

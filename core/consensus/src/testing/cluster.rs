@@ -238,8 +238,9 @@ impl<S: Recorded, H: Hooks<S>> Cluster<S, H> {
 
     /// Lets a node create the group, if the node is a candidate.
     pub fn create(&mut self, node: usize) {
+        // Of two generations that are created at the same time, the lower node's is older.
         let creation = Creation {
-            time: WallTime::from_micros(self.now.as_nanos() / 1_000),
+            time: WallTime::from_micros(self.now.as_nanos() / 1_000 + node as u64),
             ..Creation::default()
         };
         self.input(node, Input::Create(creation));

@@ -185,6 +185,14 @@ impl Harness {
             }
             Output::Event(Event::Discarded(discarded)) if is_honest => {
                 ledger.discarded(discarded, node.is_read_only);
+                if node.is_durable {
+                    let generation = Some(discarded.version.generation);
+                    assert!(
+                        discarded.commands == 0 || node.backed_up == generation,
+                        "{peer} discards durable writes without a backup"
+                    );
+                    node.seen.discarded = generation.filter(|_| !node.is_read_only);
+                }
             }
             Output::Event(Event::Recovered(recovery)) if is_honest => ledger.recovered(recovery),
             Output::Ended(..) => {
@@ -207,6 +215,7 @@ impl Harness {
                 stop(node, ledger, members, reason);
                 node.stopped = Some(reason.clone());
             }
+            Output::Backup(backup) => node.backed_up = Some(backup.version.generation),
             Output::Claim(claim) => node.claim = claim.clone(),
             Output::Send(..) | Output::Event(_) | Output::Overstepped(_) => {}
         }

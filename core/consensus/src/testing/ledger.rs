@@ -70,12 +70,10 @@ impl Ledger {
     /// A member has gone over to a generation that goes on from another.
     pub(super) fn recovered(&mut self, recovery: &Recovery) {
         let parent = recovery.parent.generation;
-        let was_group = self.agreed(parent).had_several_voters();
         let origin = &mut self.agreed(recovery.generation).origin;
         origin.get_or_insert(Origin {
             parent,
             at: recovery.at,
-            was_group,
         });
     }
 
@@ -188,6 +186,7 @@ impl Ledger {
             is_in_order(&status);
             seen.goes_on(&status);
             leads_by_the_rules(machine, seen);
+            self.keeps_durable_writes(machine, seen);
             let agreed = self.generations.entry(generation);
             let agreed = agreed.or_insert_with(|| Agreed::new(generation));
             agreed.logs(machine, seen);
@@ -214,7 +213,7 @@ impl Ledger {
                 self.somebody_stays(&seal);
             }
             Phase::Sealed(_) => {}
-            Phase::Open => {
+            Phase::Open | Phase::Conflicted(_) => {
                 if let Some(generation) = status.generation {
                     self.agreed(generation).merging.goes_on(status.applied);
                 }
@@ -267,7 +266,7 @@ impl Ledger {
 
     /// What can only be said once the run is over.
     pub fn close(&self) {
-        self.heavier_ones_stay();
+        self.winners_have_writes();
     }
 }
 
@@ -344,7 +343,6 @@ impl Agreed {
         if status.commit == seen.commit {
             return None;
         }
-        self.has_voters(status.configuration);
         let mut newest = None;
         let first = seen.commit.max(status.kept_from.previous()).next();
         for index in (first.0..=status.commit.0).map(Index) {

@@ -1,18 +1,26 @@
 //! Generations that end for others: which have, and that nothing happens in them afterwards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::agreed::Agreed;
 use super::ledger::Ledger;
-use super::{Discarded, Entry, Generation, Index, Payload, Position, Seal, Weight};
+use super::record::Recorded;
+use super::seen::Seen;
+use super::{
+    Config, Discarded, Entry, Generation, GroupMachine, Index, Payload, Phase, Position, Seal,
+    Summary,
+};
+use crate::Verdict;
 
 /// Whether one generation goes on, as seen from outside.
 #[derive(Debug, Default)]
 pub struct Merging {
     /// The entries that were committed to end the generation, and what each was for.
-    targets: BTreeMap<Index, Weight>,
+    targets: BTreeMap<Index, Summary>,
     /// The entries that were committed to reopen it, and which seal each was for.
     reopened: BTreeMap<Index, Position>,
+    /// The generations that operators have discarded in favor of this one.
+    overruled: BTreeSet<Generation>,
     /// The seals that members have applied.
     seals: BTreeMap<Index, Seal>,
     /// How far a member had applied the log, and the generation went on.
@@ -25,10 +33,13 @@ impl Merging {
     pub(super) fn commit(&mut self, entry: &Entry) {
         match &entry.payload {
             Payload::Sealed { target } => {
-                self.targets.insert(entry.index, *target);
+                self.targets.insert(entry.index, **target);
             }
             Payload::Reopened { seal } => {
                 self.reopened.insert(entry.index, *seal);
+            }
+            Payload::Resolved { discard, .. } => {
+                self.overruled.insert(*discard);
             }
             _ => {}
         }
@@ -74,15 +85,16 @@ impl Merging {
     /// A member has applied the seal of its generation.
     pub(super) fn seal(&mut self, seal: Seal) {
         if let Some(target) = self.targets.get(&seal.at.index) {
+            let verdict = seal.summary.verdict(target, &Config::default());
             assert!(
-                seal.weight < *target && seal.into == target.generation,
+                verdict == Verdict::Switch && seal.into == target.generation,
                 "{seal:?}, which was to end for {target:?}"
             );
         }
         // A member that lags applies a seal late: others have gone on since, where the generation was reopened.
         let is_reopened = self.reopened.values().any(|of| *of == seal.at);
         assert!(
-            is_reopened || self.commands <= seal.weight.commands,
+            is_reopened || self.commands <= seal.commands,
             "{seal:?}, and a member has applied {} commands there",
             self.commands
         );
@@ -105,16 +117,58 @@ impl Agreed {
 }
 
 impl Ledger {
-    /// Generations that have ended for each other are all lost.
+    /// Checks that sealed generations form no cycle.
     pub(super) fn somebody_stays(&self, seal: &Seal) {
         let sealed = |of: &Generation| self.find(of)?.merging.sealed();
-        let mut end = seal.into;
-        while let Some(next) = sealed(&end) {
+        let mut chain = vec![*seal];
+        while let Some(next) = chain.last().and_then(|it| sealed(&it.into)) {
+            if let Some(start) = chain
+                .iter()
+                .position(|it| it.generation() == next.generation())
+            {
+                // Inherited writes and operators can make the order of three generations cyclic.
+                let cycle = &chain[start..];
+                let is_related =
+                    |it: &Seal| it.summary.inherited.is_some() || it.summary.overrules.is_some();
+                assert!(
+                    cycle.len() > 2 && cycle.iter().any(is_related),
+                    "generations have ended for each other: {cycle:?}"
+                );
+                return;
+            }
+            chain.push(next);
+        }
+    }
+
+    fn is_overruled(&self, generation: &Generation) -> bool {
+        self.generations()
+            .any(|it| it.merging.overruled.contains(generation))
+    }
+
+    /// Checks that a generation in conflict applies nothing, and that a durable member discards
+    /// acknowledged writes only on behalf of an operator.
+    pub(super) fn keeps_durable_writes<S: Recorded>(
+        &self,
+        machine: &GroupMachine<S>,
+        seen: &mut Seen,
+    ) {
+        let status = machine.status();
+        if matches!(seen.phase, Phase::Conflicted(_)) && seen.phase == status.phase {
+            let is_unchanged = machine.state().effects().len() == seen.effects;
+            assert!(is_unchanged, "{} applies commands in a conflict", status.me);
+        }
+        let discarded = seen.discarded.take().filter(|it| !self.is_overruled(it));
+        let Some(agreed) = discarded.and_then(|it| self.find(&it)) else {
+            return;
+        };
+        // A member that lags may leave under the first seal, although that seal was lifted.
+        let first_seal = agreed.merging.seals.keys().next();
+        for (index, command) in &agreed.acknowledged {
             assert!(
-                next.into != seal.into,
-                "generations have ended for each other: {seal:?}, {next:?}"
+                Some(index) > first_seal || machine.state().has(command),
+                "{} discards the durable write {command:?} without an operator",
+                status.me
             );
-            end = next.into;
         }
     }
 
@@ -138,22 +192,13 @@ impl Ledger {
         );
     }
 
-    /// Of two that have merged the heavier one has stayed.
-    pub(super) fn heavier_ones_stay(&self) {
-        for agreed in self.generations() {
-            let Some(seal) = agreed.merging.sealed() else {
-                continue;
-            };
-            let stays = self.find(&seal.into);
-            let has = stays.map_or(0, |stays| stays.merging.commands);
-            let is_group = stays.is_some_and(Agreed::had_several_voters);
+    /// Checks that no generation with writes has yielded to an empty one.
+    pub(super) fn winners_have_writes(&self) {
+        for seal in self.generations().filter_map(|it| it.merging.sealed()) {
+            let commands = self.find(&seal.into).map_or(0, |it| it.merging.commands);
             assert!(
-                has >= seal.weight.commands || (has > 0 && is_group),
-                "{seal:?}, and the one that stays has {has} commands"
-            );
-            assert!(
-                is_group || !agreed.had_data_as_a_group(seal.at.index) || seal.weight.commands == 0,
-                "a group with data is discarded for a newcomer that created a group alone: {seal:?}"
+                commands > 0 || seal.commands == 0 || self.is_overruled(&seal.generation()),
+                "{seal:?} yields to an empty generation"
             );
         }
     }

@@ -68,6 +68,6 @@ use crate::{
     Envelope, Event, FrozenState, Generation, HardState, Identity, Index, Input,
     LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Phase, Position,
     RULES_RELEASE, ReadError, ReadId, Recovered, Recovery, Rejection, Relay, RestoreError, Role,
-    Seal, StateMachine, Status, StopReason, StorageClass, StorageError, Term, Version, Vote,
-    Weight, Write, WriteId,
+    Seal, StateMachine, Status, StopReason, StorageClass, StorageError, Summary, Term, Version,
+    Vote, Write, WriteId,
 };

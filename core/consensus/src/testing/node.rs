@@ -60,6 +60,7 @@ impl<S: StateMachine> Boot<S> {
                 group,
                 peer,
                 preference: LeadershipPreference::Normal,
+                name: None,
             },
             config,
             state,
@@ -114,6 +115,8 @@ pub struct Node {
     pub(super) starts: u32,
     pub(super) is_durable: bool,
     pub(super) is_read_only: bool,
+    /// The generation of the last backup that the node has requested.
+    pub(super) backed_up: Option<Generation>,
     pub(super) stopped: Option<StopReason>,
     pub(super) calls: BTreeMap<CallId, Bytes>,
     /// Pending reads, each with the acknowledgements that preceded the request.

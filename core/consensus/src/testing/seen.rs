@@ -42,6 +42,8 @@ pub struct Seen {
     pub(super) is_new: bool,
     /// The seal that it was under before its last step and after it.
     pub(super) stays_sealed: Option<Seal>,
+    /// The durable generation that it has discarded in this step.
+    pub(super) discarded: Option<Generation>,
     /// How many of the acknowledgements of its generation it was compared with.
     pub(super) acks: usize,
     /// Commands that were acknowledged, and that it has yet to apply.
@@ -74,6 +76,7 @@ impl Seen {
             reads_only: false,
             is_new: false,
             stays_sealed: None,
+            discarded: None,
             acks: 0,
             owed: BTreeSet::new(),
         }

@@ -84,14 +84,9 @@ fn acknowledge(ledger: &mut Ledger, effect: &Effect) {
 }
 
 fn seal(of: u8, into: u8, index: u64) -> Seal {
-    let weight = Weight {
-        is_established: false,
-        commands: 3,
-        voters: 1,
-        generation: generation(of),
-    };
     Seal {
-        weight,
+        summary: Summary::empty(generation(of)),
+        commands: 3,
         into: generation(into),
         at: at(index),
     }

@@ -12,6 +12,6 @@
 //! $ SMALTI_LARGE_MODELS=1 cargo test --release -p smalti-consensus --test models -- --nocapture
 //! ```
 
+mod conflicts;
 mod merging;
-mod passing;
 mod search;

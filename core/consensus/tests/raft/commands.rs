@@ -16,7 +16,8 @@ use smalti_consensus::testing::{
     Access, Boot, Cluster, Expected, Harness, Image, List, Members, peer,
 };
 use smalti_consensus::{
-    CallId, Config, Index, Input, LeadershipPreference, RULES_RELEASE, ReadId, Role, StorageClass,
+    CallId, Config, Index, Input, LeadershipPreference, LocalName, NodeName, RULES_RELEASE, ReadId,
+    Role, StorageClass,
 };
 
 use self::trace::{Detail, Trace};
@@ -152,6 +153,7 @@ impl Interpreter {
                 let gone = peer(number(gone)?);
                 self.input(number(leader)?, [Input::Remove(gone)])
             }
+            "resolve" => self.resolve(&words),
             "answer" => self.each(&words, Self::answer),
             "shutdown" => {
                 let deadline = self.cluster.now + SHUTDOWN_TIMEOUT;
@@ -236,14 +238,27 @@ impl Interpreter {
 
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
     /// set. The words `reader`, `posing` and `writer` select the [`Access`]. A `forging` member
-    /// serves forged state, and a `probed` member performs the readiness check.
+    /// serves forged state, and a `probed` member performs the readiness check. A `named` member
+    /// has a node name, which is that of `nN` with `as=N`, and `uptime=S` seconds of uptime.
     fn start(&mut self, words: &[&str]) -> Carried {
         let kinds = [
-            "apart", "observer", "reader", "posing", "writer", "forging", "probed",
+            "apart", "observer", "reader", "posing", "writer", "forging", "probed", "named",
         ];
-        let [apart, observes, reads, poses, writes, forges, is_probed] =
-            kinds.map(|it| words.contains(&it));
-        for word in words.iter().filter(|word| !kinds.contains(word)) {
+        let [
+            apart,
+            observes,
+            reads,
+            poses,
+            writes,
+            forges,
+            is_probed,
+            is_named,
+        ] = kinds.map(|it| words.contains(&it));
+        let (alias, uptime) = (value(words, "as")?, value(words, "uptime")?.unwrap_or(0));
+        for word in words
+            .iter()
+            .filter(|word| !kinds.contains(word) && !word.contains('='))
+        {
             let node = number(word)?;
             if self.cluster.is_up(node) {
                 return Err(format!("{word} is up"));
@@ -256,6 +271,10 @@ impl Interpreter {
             let mut boot = Boot::new(group, peer(node), self.config.clone(), state, rng);
             boot.release = self.knows;
             boot.checks_readiness = is_probed;
+            boot.identity.name = is_named.then(|| LocalName {
+                name: NodeName::of(&alias.unwrap_or(node + 1).to_string()),
+                since: self.cluster.now - Duration::from_secs(uptime as u64),
+            });
             boot.access = match (reads, poses, writes) {
                 (true, ..) => Access::Reader,
                 (_, true, _) => Access::Impostor,
@@ -302,6 +321,25 @@ impl Interpreter {
             }
         }
         Ok(())
+    }
+
+    /// Resolves the conflict that a node reports, in favor of the `sealed` or `active` generation.
+    fn resolve(&mut self, words: &[&str]) -> Carried {
+        let [node, side] = words else {
+            return Err("resolve requires a node, and `sealed` or `active`".to_owned());
+        };
+        let node = number(node)?;
+        let conflict = self
+            .cluster
+            .machine(node)
+            .and_then(|it| it.status().conflict);
+        let conflict = conflict.ok_or("the node reports no conflict")?;
+        let keep = if *side == "sealed" {
+            conflict.sealed
+        } else {
+            conflict.active
+        };
+        self.input(node, [Input::Resolve(keep)])
     }
 
     /// Lets a node that has left the group respond as a departed member.

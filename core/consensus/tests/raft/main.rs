@@ -94,6 +94,7 @@ scripts! {
         three_nodes_form_a_group
     }
     membership {
+        a_successor_by_name_replaces_a_voter
         a_change_on_one_member_alone_waits_for_those_it_needs
         a_crash_loop_does_not_stop_the_group
         a_demoted_member_waits_longer
@@ -134,6 +135,12 @@ scripts! {
         whoever_says_farewell_is_not_waited_for
     }
     merging {
+        a_failed_switch_does_not_reopen_a_durable_loser
+        a_durable_loser_stays_sealed_without_the_winner
+        an_operator_can_keep_the_sealed_generation
+        a_durable_loser_waits_for_an_operator
+        an_established_generation_wins
+        the_older_generation_wins
         a_crash_before_the_change_over_is_durable
         a_generation_that_nobody_takes_in_is_reopened
         a_lone_node_that_dies_as_it_is_met
@@ -142,19 +149,15 @@ scripts! {
         a_lone_node_that_dies_once_it_has_joined
         a_lone_node_that_dies_with_half_of_the_state
         a_member_leaves_once_the_seal_is_committed
-        a_member_leaves_with_a_heavier_state_only
+        a_member_leaves_with_a_winning_state_only
         a_member_that_knows_of_the_reopening_stays
-        a_newcomer_alone_does_not_displace_a_group
         a_seal_is_judged_where_it_lies
         a_seal_that_all_forget_is_decided_anew
         a_snapshot_from_behind_the_seal_has_it
         calls_and_reads_end_with_their_generation
         nothing_behind_a_seal_is_applied
-        of_equal_ones_the_greater_digest_stays
-        of_two_that_grow_alike_the_lighter_one_waits
         of_two_voters_one_forgets
         of_two_voters_the_second_is_told
-        the_lighter_one_yields
         three_generations_become_one
         two_generations_become_one
     }
@@ -166,9 +169,16 @@ scripts! {
         at_the_leader_and_at_a_follower
     }
     recovery {
+        a_name_proves_nothing_in_a_durable_group
+        a_name_proves_nothing_about_a_reachable_member
+        a_shared_name_proves_nothing
+        a_successor_must_start_after_its_predecessor
+        successors_by_name_prove_a_failure
+        a_backup_includes_unapplied_entries
+        a_live_generation_outranks_its_automatic_recovery
+        old_disks_with_late_writes_are_sealed
+        old_disks_without_late_writes_switch
         a_change_on_one_member_alone_is_recovered_on_proof
-        a_fork_may_stay_where_its_parent_yields
-        a_fork_meets_its_parent
         a_creator_forgets_what_is_not_durable
         a_creator_that_crashes_half_way
         a_creation_that_lost_its_other_voters_is_continued

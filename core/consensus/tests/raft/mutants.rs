@@ -125,8 +125,48 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "merging/calls_and_reads_end_with_their_generation",
     ),
     (
-        Mutant::SealedWhateverItsWeight,
+        Mutant::SealNotRevalidated,
         "merging/a_seal_is_judged_where_it_lies",
+    ),
+    (
+        Mutant::DurableLoserDiscarded,
+        "merging/a_durable_loser_waits_for_an_operator",
+    ),
+    (
+        Mutant::ReplacedWithoutBackup,
+        "merging/a_durable_loser_waits_for_an_operator",
+    ),
+    (
+        Mutant::ConflictEndsWithRecovery,
+        "merging/a_durable_loser_stays_sealed_without_the_winner",
+    ),
+    (
+        Mutant::ConflictEndsWithReopening,
+        "merging/a_failed_switch_does_not_reopen_a_durable_loser",
+    ),
+    (
+        Mutant::LateWritesIgnored,
+        "recovery/old_disks_with_late_writes_are_sealed",
+    ),
+    (
+        Mutant::BackupLacksUnappliedEntries,
+        "recovery/a_backup_includes_unapplied_entries",
+    ),
+    (
+        Mutant::SuccessorStartedEarlier,
+        "recovery/a_successor_must_start_after_its_predecessor",
+    ),
+    (
+        Mutant::SharedNameNotLogged,
+        "recovery/a_shared_name_proves_nothing",
+    ),
+    (
+        Mutant::SuccessorOfReachableMember,
+        "recovery/a_name_proves_nothing_about_a_reachable_member",
+    ),
+    (
+        Mutant::DurableSuccessorByName,
+        "recovery/a_name_proves_nothing_in_a_durable_group",
     ),
     (
         Mutant::SealedForEver,
@@ -141,8 +181,8 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "merging/a_member_that_knows_of_the_reopening_stays",
     ),
     (
-        Mutant::LeavesWithLighterState,
-        "merging/a_member_leaves_with_a_heavier_state_only",
+        Mutant::LeavesWithLosingState,
+        "merging/a_member_leaves_with_a_winning_state_only",
     ),
     (
         Mutant::RecoveryWithoutProof,

@@ -4,8 +4,8 @@ use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{List, node_of};
 use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Discarded, Entry, Event, Index, Inquiry, Kept, Member,
-    Merge, Message, Outcome, Payload, Phase, Recovery, Remains, Stalled, Status, Vote, VoteRequest,
-    Weight, Write,
+    Merge, Message, Outcome, Payload, Phase, Recovery, Rejection, Remains, Stalled, Status,
+    Summary, Vote, VoteRequest, Write,
 };
 
 use crate::names::{Names, name, position};
@@ -37,8 +37,9 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
         Message::Chunk { .. } => "chunk",
         Message::FetchState { .. } => "fetchstate",
         Message::Merge(merge) => match merge {
-            Merge::Ask { .. } => "askweight",
-            Merge::Weight { .. } => "weight",
+            Merge::Ask { .. } => "asksummary",
+            Merge::Summary { .. } => "summary",
+            Merge::Resolve { .. } => "resolve",
         },
         Message::Recovery(recover) => match **recover {
             Inquiry::Ask { .. } => "ask",
@@ -88,8 +89,8 @@ pub(crate) const KINDS: [&str; 32] = [
     "fetchchunk",
     "chunk",
     "fetchstate",
-    "askweight",
-    "weight",
+    "asksummary",
+    "summary",
     "ask",
     "answer",
     "cleared",
@@ -183,10 +184,12 @@ impl Names {
             }
             Message::Cleared(intent) => format!("{kind} {intent:?}"),
             Message::FetchState { above } => {
-                let above = above.map(|above| format!(" above {}", self.weight(&above)));
+                let above = above
+                    .as_ref()
+                    .map(|it| format!(" above {}", self.summary(it)));
                 format!("{kind}{}", above.unwrap_or_default())
             }
-            Message::Merge(Merge::Weight { weight, .. }) => self.weight(weight),
+            Message::Merge(Merge::Summary { summary, .. }) => self.summary(summary),
             Message::Recovery(recover) => self.recover(kind, recover),
             Message::Kept(kept) => match &**kept {
                 Kept::Certificate(certificate) => format!("{kind} {}", position(certificate.at)),
@@ -196,7 +199,7 @@ impl Names {
                 Kept::Offer(None) => format!("{kind} nothing"),
                 _ => kind.to_owned(),
             },
-            Message::Merge(Merge::Ask { .. })
+            Message::Merge(Merge::Ask { .. } | Merge::Resolve { .. })
             | Message::OpenSession { .. }
             | Message::Schema { .. }
             | Message::Holds { .. }
@@ -213,13 +216,13 @@ impl Names {
             Inquiry::Ask {
                 of,
                 floor,
-                is_ordered,
+                forced,
                 promise,
                 ..
             } => {
                 let of = self.generation(Some(of));
                 let floor = position(*floor);
-                let ordered = if *is_ordered { ", ordered" } else { "" };
+                let ordered = if forced.is_some() { ", ordered" } else { "" };
                 let promise = promise.as_ref().map_or_else(String::new, |promise| {
                     let (left, gone) = (&promise.participants, &promise.gone);
                     let (left, gone) = (self.members(left), self.members(gone));
@@ -260,17 +263,27 @@ impl Names {
         )
     }
 
-    /// What a generation weighs.
-    fn weight(&mut self, weight: &Weight) -> String {
-        let Weight {
-            is_established,
-            commands,
-            voters,
-            generation,
-        } = weight;
-        let generation = self.generation(Some(generation));
-        let established = if *is_established { ", established" } else { "" };
-        format!("{generation} of {commands} commands and {voters} voters{established}")
+    fn summary(&mut self, summary: &Summary) -> String {
+        let generation = self.generation(Some(&summary.generation));
+        let writes = summary.latest_write().map_or_else(
+            || "no writes".to_owned(),
+            |it| {
+                format!(
+                    "last write {} of {}",
+                    position(it.at),
+                    self.generation(Some(&it.generation))
+                )
+            },
+        );
+        let established = if summary.is_established {
+            ", established"
+        } else {
+            ""
+        };
+        format!(
+            "{generation} (epoch {}, {writes}{established})",
+            summary.epoch
+        )
     }
 
     fn append(&mut self, append: &Append) -> String {
@@ -331,7 +344,12 @@ impl Names {
             }
             Payload::SnapshotPoint => "snapshot point".to_owned(),
             Payload::Rules(rules) => format!("rules of release {}", rules.release),
-            Payload::Sealed { target } => format!("sealed for {}", self.weight(target)),
+            Payload::Sealed { target } => format!("sealed for {}", self.summary(target)),
+            Payload::Resolved { discard, .. } => {
+                format!("discard {}", self.generation(Some(discard)))
+            }
+            Payload::Established => "established".to_owned(),
+            Payload::SharedName(_) => "shared name".to_owned(),
             Payload::Reopened { seal } => format!("reopened after {}", position(*seal)),
         };
         format!("{} {payload}", position(entry.position()))
@@ -454,6 +472,7 @@ impl Names {
             ),
             Outcome::OutputLost { .. } => "applied, output lost".to_owned(),
             Outcome::GivenUp => "given up".to_owned(),
+            Outcome::Rejected(Rejection::Conflict(_)) => "rejected: conflict".to_owned(),
             Outcome::Rejected(rejection) => format!("rejected: {rejection}"),
             Outcome::Unknown => "unknown".to_owned(),
             Outcome::Discarded { generation, into } => format!(
@@ -468,16 +487,23 @@ impl Names {
     pub(crate) fn status(&mut self, status: &Status<'_>) -> String {
         let generation = self.generation(status.generation.as_ref());
         let phase = match status.phase {
-            Phase::Open => "",
+            Phase::Open | Phase::Conflicted(_) => "",
             Phase::Sealed(_) => " (sealed)",
         };
+        let conflict = status.conflict.map_or_else(String::new, |it| {
+            let sealed = self.generation(Some(&it.sealed));
+            format!(
+                " ({sealed} has lost to {})",
+                self.generation(Some(&it.active))
+            )
+        });
         let stalled = if status.stalled.is_some() {
             " (stalled)"
         } else {
             ""
         };
         format!(
-            "{} {:?} of {generation}{phase}{stalled} in t{}, follows {}, last {}, commit {}, applied {}, kept from {}, voters {}",
+            "{} {:?} of {generation}{phase}{conflict}{stalled} in t{}, follows {}, last {}, commit {}, applied {}, kept from {}, voters {}",
             self.member(&status.me),
             status.role,
             status.term,

@@ -82,12 +82,14 @@ async fn carry_out(observer: &mut Observer, plan: &Plan) -> Result<bool, Failure
     let mut is_begun = false;
     for _ in 0..DONE_WITHIN.as_millis() / LOOK_EVERY.as_millis() {
         // The leader removes a voter once it has missed it for some seconds, and forgets the order before.
-        if !is_begun || matches!(plan.operation, Operation::Remove(_)) {
+        // A `resolve` is lost if the generation to keep is electing a leader.
+        if !is_begun || matches!(plan.operation, Operation::Remove(_) | Operation::Resolve(_)) {
             let (peer, group) = (plan.peers[0], plan.group);
             match observer.operate(peer, group, plan.operation).await {
                 Ok(()) => is_begun = true,
                 // Members are certain of it a few seconds after it is seen from outside.
                 Err(OperationError::Refused(OperationRefused::HasQuorum)) => {}
+                Err(OperationError::Refused(OperationRefused::NoConflict)) if is_begun => {}
                 Err(error) => {
                     let peer = peer.short();
                     return Err(Failure::Impossible(format!("peer {peer}: {error}")));

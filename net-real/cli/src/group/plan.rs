@@ -1,8 +1,9 @@
 //! What is to be done about a group, by which members, and how one sees that it is done.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use smalti::groups::{Cursor, Operation};
+use smalti::groups::{Cursor, Generation, Operation};
 use smalti::{GroupId, PeerId};
 
 use crate::observer::{Group, Report};
@@ -14,6 +15,8 @@ pub(crate) enum Action {
     /// A voter, by the beginning of its id.
     Remove(String),
     Recover,
+    /// The generation to keep, by a prefix of its id.
+    Resolve(String),
     /// An entry at which the state machine panics.
     Skip(Cursor),
     Backup(PathBuf),
@@ -82,10 +85,11 @@ impl Plan {
                 let effect = format!(
                     "group {name} goes on from what {left} have.\n\
                      Writes that only {missing} have are LOST, also where they were acknowledged.\n\
-                     Do this only if {missing} are gone for good. If they are merely cut off, both sides go on, and the writes of one are discarded when they meet."
+                     Do this only if {missing} are gone for good. If they are merely cut off, both sides accept writes, and one side loses the conflict when they meet."
                 );
                 (vec![told.peer], Operation::Recover, effect)
             }
+            Action::Resolve(keep) => resolve(group, keep)?,
             Action::Skip(entry) => {
                 if group.members.iter().all(|it| it.role != "stopped") {
                     return Err(format!("group {name} has stopped on no peer that answers"));
@@ -122,12 +126,50 @@ impl Plan {
         let is_done = match self.operation {
             Operation::TransferLeadership => !self.peers.contains(&leader),
             Operation::Remove(voter) => !group.voters.contains(&voter),
+            Operation::Resolve(_) => group.members.iter().all(|it| it.conflict.is_none()),
             _ => true,
         };
         let (name, voters) = (&group.name, list(&group.voters));
         let leader = leader.short();
         is_done.then(|| format!("done: {leader} leads group {name}; its voters are {voters}"))
     }
+}
+
+/// Returns the member to contact, the operation and its effect for `resolve --keep wanted`.
+fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, String), String> {
+    let name = &group.name;
+    // Unlike other members, a leader is certainly a writer.
+    let leaders = group.members.iter().filter(|it| it.role == "leader");
+    let reports: Vec<_> = leaders
+        .filter_map(|it| Some((it.peer, it.conflict?)))
+        .collect();
+    let generations = reports.iter().flat_map(|(_, it)| [it.sealed, it.active]);
+    let generations: BTreeSet<Generation> = generations.collect();
+    if generations.is_empty() {
+        return Err(format!("no leader of group {name} reports a conflict"));
+    }
+    let is_wanted = |it: &&Generation| !wanted.is_empty() && it.0.to_string().starts_with(wanted);
+    let found: Vec<&Generation> = generations.iter().filter(is_wanted).collect();
+    let plan = |keep: Generation| {
+        reports.iter().find_map(|(peer, conflict)| {
+            let discard = conflict.other_than(keep)?;
+            let effect = format!(
+                "group {name} keeps generation {keep}.\n\
+                 The writes that only generation {discard} has are REMOVED from the group.\n\
+                 Each of its members first writes a backup file to its data directory."
+            );
+            Some((vec![*peer], Operation::Resolve(keep), effect))
+        })
+    };
+    match found[..] {
+        [keep] => plan(*keep),
+        _ => None,
+    }
+    .ok_or_else(|| {
+        let all: Vec<String> = generations.iter().map(ToString::to_string).collect();
+        let all = all.join(", ");
+        format!("'{wanted}' does not identify one generation of group {name}: choose from {all}")
+    })
 }
 
 fn list(peers: &[PeerId]) -> String {
@@ -195,6 +237,9 @@ fn find_voter(group: &Group, wanted: &str) -> Result<PeerId, String> {
 
 #[cfg(test)]
 mod tests {
+    use smalti::Digest;
+    use smalti::groups::Conflict;
+
     use super::*;
     use crate::observer::{Member, Peer};
 
@@ -219,6 +264,7 @@ mod tests {
             answers: byte != 3,
         };
         let member = |byte: u8| Member {
+            conflict: None,
             peer: peer(byte),
             role: "follower",
             online: has_quorum,
@@ -269,6 +315,28 @@ mod tests {
             let outcome =
                 "done: 0101010101 leads group prices; its voters are 0101010101, 0202020202";
             assert_eq!(plan.outcome(&after).as_deref(), Some(outcome));
+        }
+    }
+
+    #[test]
+    fn either_generation_of_a_conflict_can_be_kept() {
+        let plan = |report: &Report, keep: &str| {
+            Plan::new(report, "prices", &Action::Resolve(keep.to_owned()))
+        };
+        let mut during = report(true);
+        assert!(plan(&during, "ab").unwrap_err().contains("no leader"));
+        let [sealed, active] = [0xab, 0xac].map(|it| Generation(Digest::from_bytes([it; 32])));
+        let member = &mut during.groups[0].members[1];
+        (member.role, member.conflict) = ("leader", Some(Conflict { sealed, active }));
+        for (prefix, keep) in [("ab", sealed), ("acac", active)] {
+            let plan = plan(&during, prefix).unwrap();
+            assert_eq!(plan.operation, Operation::Resolve(keep));
+            assert!(plan.is_dangerous && plan.peers == [peer(2)]);
+            assert!(plan.outcome(&during).is_none() && plan.outcome(&report(true)).is_some());
+        }
+        for prefix in ["", "a", "ff"] {
+            let error = plan(&during, prefix).unwrap_err();
+            assert!(error.contains("ababababab, acacacacac"), "{error}");
         }
     }
 

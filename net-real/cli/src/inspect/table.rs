@@ -283,6 +283,7 @@ all is well
             refused: 7,
         });
         let member = |byte, role, behind, online| Member {
+            conflict: None,
             peer: peer(byte),
             role,
             online,

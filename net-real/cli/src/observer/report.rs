@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::Serialize;
 use smalti::discovery::Catalog;
 use smalti::functions::FunctionReport;
-use smalti::groups::{GroupReport, Role, Unavailable};
+use smalti::groups::{Conflict, GroupReport, Role, Unavailable};
 use smalti::network::{Inspection, WayTo};
 use smalti::streams::{HistoryReport, StreamReport, UnreadReport};
 use smalti::time::{Duration, WallTime};
@@ -127,6 +127,8 @@ pub(crate) struct Member {
     pub(crate) online: bool,
     /// Entries that some member knew to be committed when the peers were asked for the first time, and that this one has not applied.
     pub(crate) behind: u64,
+    /// The conflict between generations that this member reports.
+    pub(crate) conflict: Option<Conflict>,
     /// Why the group cannot serve on this member, or `None` if it can.
     pub(crate) unavailable: Option<Reason>,
 }
@@ -329,6 +331,7 @@ fn groups(answers: &Answers<'_>) -> Vec<Group> {
             role: role(it.role),
             online: it.is_online,
             behind: before.saturating_sub(it.applied.0),
+            conflict: it.conflict,
             unavailable: it.unavailable.as_ref().map(Reason::from),
         });
         Some(Group {

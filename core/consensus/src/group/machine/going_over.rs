@@ -16,7 +16,7 @@ use crate::raft::{CatchUp, Gained, Gap};
 use crate::replica::Origin;
 use crate::{
     Ancestor, Discarded, Envelope, Event, Generation, Index, Member, Message, Owner, ReadError,
-    Recovery, Seal, Snapshot, StateMachine, StopReason, Version,
+    Recovery, Seal, Snapshot, StateMachine, StopReason, Verdict, Version,
 };
 
 /// The state of another generation, on its way.
@@ -96,12 +96,14 @@ impl<S: StateMachine> GroupMachine<S> {
             return;
         };
         let above = match following.destination.why {
-            Why::Ended(seal) => Some(seal.weight),
+            Why::Ended(seal) => Some(seal.summary),
             Why::Continued | Why::Deserted => None,
         };
         while let Some((peer, message)) = following.catch_up.poll_message() {
             let message = match message {
-                Message::FetchManifest => Message::FetchState { above },
+                Message::FetchManifest => Message::FetchState {
+                    above: above.map(Box::new),
+                },
                 message => message,
             };
             self.group.send(peer, message);
@@ -149,10 +151,11 @@ impl<S: StateMachine> GroupMachine<S> {
                 // It is not what its source has said it is.
                 None => self.following = None,
             },
-            // Else a member could take a lighter state, of a source that lags, in place of all that is left of its own.
+            // A source that lags may lack the writes or the rank to which this generation has
+            // yielded, and the member's own state may be the last copy.
             Why::Ended(seal)
-                if origin.weight <= seal.weight
-                    && !mutant!(self.group.config, LeavesWithLighterState) =>
+                if seal.summary.verdict(&origin.summary, &self.group.config) != Verdict::Switch
+                    && !mutant!(self.group.config, LeavesWithLosingState) =>
             {
                 self.try_another(now);
             }
@@ -214,7 +217,7 @@ impl<S: StateMachine> GroupMachine<S> {
             },
             into,
             commands,
-            commands_in_all: seal.map_or(commands, |seal| seal.weight.commands.max(commands)),
+            commands_in_all: seal.map_or(commands, |seal| seal.commands.max(commands)),
             state,
         })));
         self.group.event(Event::Joined(into));
@@ -224,6 +227,10 @@ impl<S: StateMachine> GroupMachine<S> {
     /// Becomes a learner of the generation of `snapshot`, in another incarnation and with nothing but that. `None` where the
     /// state machine cannot read it: the member has stopped then.
     fn enter_with(&mut self, now: Instant, snapshot: &Arc<Snapshot>) -> Option<Owner> {
+        if let Err(reason) = self.back_up_log() {
+            self.group.stop(reason);
+            return None;
+        }
         let incarnation = self.group.next_incarnation();
         let owner = Owner {
             member: Member {

@@ -139,11 +139,16 @@ impl<S: StateMachine> GroupMachine<S> {
         let ancestor = Ancestor {
             generation: regained.generation,
             at: regained.at,
-            commands: self.replica.commands(),
             // No voter has promised anything: one that lives unseen may go on with the generation before.
             word: None,
         };
-        self.continue_alone(now, genesis, &ancestor, regained.at.term, Index::ZERO);
+        self.continue_alone(
+            now,
+            genesis,
+            (ancestor, false),
+            regained.at.term,
+            Index::ZERO,
+        );
         self.group.await_confirmation();
     }
 }

@@ -9,7 +9,7 @@ use crate::common::access;
 use crate::raft::{Reader, fetch};
 use crate::{
     Batch, Envelope, Index, Input, Member, Merge, Message, Output, Owner, Payload, Relay,
-    StateMachine, TERM_MAX, Weight,
+    StateMachine, Summary, TERM_MAX,
 };
 
 impl<S: StateMachine> GroupMachine<S> {
@@ -99,7 +99,7 @@ impl<S: StateMachine> GroupMachine<S> {
         let group = &mut self.group;
         match envelope.message {
             Message::Merge(merge) => self.on_merge(now, from, merge),
-            Message::FetchState { above } => self.give_state(now, from, above),
+            Message::FetchState { above } => self.give_state(now, from, above.as_deref()),
             Message::Recovery(inquiry) => {
                 group.on_recovery(now, from, envelope.generation, *inquiry);
             }
@@ -146,7 +146,7 @@ impl<S: StateMachine> GroupMachine<S> {
             } => raft.on_sleep(ctx, now, from, (term, round, patience)),
             Message::Forward { batches } => self.forwarded(from, batches),
             Message::OpenSession { run } => {
-                if group.takes_commands(now) && !self.is_full() {
+                if group.takes_commands() && !self.is_full() {
                     let owner = Owner { member: from, run };
                     self.group.append_own(Payload::Open(owner));
                 } else {
@@ -245,19 +245,24 @@ impl<S: StateMachine> GroupMachine<S> {
                 let _ = self.asking.ask(now, Asker::Other(from, round), patience);
                 self.group.await_answer(now);
             }
-            Merge::Weight { round, weight } => self.group.on_weight(now, round, weight),
+            Merge::Summary { round, summary } => self.group.on_summary(now, round, summary),
+            Merge::Resolve {
+                keep,
+                discard,
+                epoch,
+            } => self.group.on_resolve(now, keep, discard, epoch),
         }
     }
 
     /// A member of another generation, which has ended, asks for the state of this one.
-    fn give_state(&mut self, now: Instant, from: Member, above: Option<Weight>) {
+    fn give_state(&mut self, now: Instant, from: Member, above: Option<&Summary>) {
         let snapshot = match above {
             None => self.replica.latest_snapshot(),
-            Some(_) if mutant!(self.group.config, LeavesWithLighterState) => {
+            Some(_) if mutant!(self.group.config, LeavesWithLosingState) => {
                 self.replica.latest_snapshot()
             }
             // One that has ended as well takes nobody in.
-            Some(above) if self.group.standing.is_open() => self.replica.snapshot_above(&above),
+            Some(above) if self.group.standing.is_open() => self.replica.snapshot_above(above),
             Some(_) => None,
         };
         let answer = match snapshot {
@@ -275,7 +280,7 @@ impl<S: StateMachine> GroupMachine<S> {
 
     /// Commands for the leader have come.
     fn forwarded(&mut self, from: Member, batches: Vec<Batch>) {
-        if !self.group.takes_commands(self.now) {
+        if !self.group.takes_commands() {
             self.refuse(from);
             return;
         }

@@ -30,25 +30,37 @@ impl<S: StateMachine> GroupMachine<S> {
         };
         let (applied, at) = (self.replica.applied().index, self.group.raft.last());
         let genesis = self.group.genesis_of_recovery(parent);
-        for index in applied.next().0..=at.index.0 {
-            let Some(entry) = self.group.raft.log().entry(Index(index)) else {
-                debug_assert!(false, "entry {index} is not applied and not there");
-                return;
-            };
-            if let Some(difference) = self.group.own.difference_from(entry) {
-                self.group.stop(StopReason::Differs(difference));
-                return;
-            }
-            self.replica.apply(entry, &mut |_| {});
+        if let Err(reason) = self.apply_remaining_log() {
+            self.group.stop(reason);
+            return;
         }
         let ancestor = Ancestor {
             generation: parent,
             at,
-            commands: self.replica.commands(),
             word: decision.word,
         };
         let term = self.group.raft.term();
-        self.continue_alone(now, &genesis, &ancestor, term, applied);
+        self.continue_alone(
+            now,
+            &genesis,
+            (ancestor, decision.by_operator),
+            term,
+            applied,
+        );
+    }
+
+    /// Applies the rest of the log before this member leaves its generation, including entries that
+    /// are not known to be committed.
+    pub(super) fn apply_remaining_log(&mut self) -> Result<(), StopReason> {
+        let indexes = self.replica.applied().index.next().0..=self.group.raft.last().index.0;
+        for entry in indexes.map_while(|index| self.group.raft.log().entry(Index(index))) {
+            if let Some(difference) = self.group.own.difference_from(entry) {
+                return Err(StopReason::Differs(difference));
+            }
+            self.replica.apply(entry, &mut |_| {});
+        }
+        self.back_up_restored();
+        Ok(())
     }
 
     /// Begins the generation of `genesis` and leads it, with the state that `ancestor` came to, in which `term` was the last.
@@ -57,7 +69,7 @@ impl<S: StateMachine> GroupMachine<S> {
         &mut self,
         now: Instant,
         genesis: &Genesis,
-        ancestor: &Ancestor,
+        (ancestor, by_operator): (Ancestor, bool),
         term: Term,
         known: Index,
     ) {
@@ -74,7 +86,9 @@ impl<S: StateMachine> GroupMachine<S> {
             index: ancestor.at.index.next(),
         };
         let generation = genesis.generation();
-        let snapshot = self.replica.recover(owner, generation, position, *ancestor);
+        let snapshot = self
+            .replica
+            .recover(owner, generation, position, (ancestor, by_operator));
         let Some(snapshot) = snapshot else {
             let why = "the state cannot be read back from a snapshot, with which another generation would begin";
             self.group.stop(StopReason::Snapshot(why.to_owned()));
@@ -84,7 +98,7 @@ impl<S: StateMachine> GroupMachine<S> {
         // It leads in this run alone, and says nothing before all of it is durable: else it could forget it while
         // others have gone over.
         self.group.raft.vote_for_itself(&mut self.group.ctx);
-        self.tell_recovered(ancestor.generation, known, ancestor, None);
+        self.tell_recovered(ancestor.generation, known, &ancestor, None);
         self.group.raft.lead_as_creator(&mut self.group.ctx, now);
         self.group.note_leader(now);
         self.group.note_voting();

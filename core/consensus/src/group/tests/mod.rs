@@ -195,6 +195,8 @@ fn hello() -> Hello {
         leader: None,
         sealed: None,
         succeeds: None,
+        winner: None,
+        name: None,
         commit: Index::ZERO,
     }
 }

@@ -127,15 +127,20 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
             bytes: Some(Bytes::from_static(b"anything")),
         },
         Message::Merge(Merge::Ask { round: 1 }),
-        Message::Merge(Merge::Weight {
+        Message::Merge(Merge::Resolve {
+            keep: ours,
+            discard: ELSEWHERE,
+            epoch: 1,
+        }),
+        Message::Merge(Merge::Summary {
             round: 1,
-            weight: heavy(ELSEWHERE),
+            summary: Box::new(winning(ELSEWHERE)),
         }),
         Message::Recovery(Box::new(Inquiry::Ask {
             of: ours,
             round: 1,
             floor: Position::ZERO,
-            is_ordered: true,
+            forced: Some(Forced::Operator),
             promise: None,
         })),
         Message::Recovery(Box::new(Inquiry::Answer {
@@ -161,18 +166,18 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
     ]
 }
 
-fn heavy(generation: Generation) -> Weight {
-    Weight {
-        is_established: true,
-        commands: 1_000,
-        voters: 5,
-        generation,
+fn winning(generation: Generation) -> Summary {
+    Summary {
+        epoch: 9,
+        last_write: position(1_000, 1),
+        ..Summary::empty(generation)
     }
 }
 
 fn seal(generation: Generation) -> Seal {
     Seal {
-        weight: heavy(generation),
+        summary: winning(generation),
+        commands: 1_000,
         into: ELSEWHERE,
         at: position(1_000, 1),
     }

@@ -284,6 +284,9 @@ impl CatchUp {
                 | Payload::SnapshotPoint
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
+                | Payload::Resolved { .. }
+                | Payload::Established
+                | Payload::SharedName(_)
                 | Payload::Reopened { .. } => true,
             };
             if !is_sound || (next == Index(1)) != matches!(entry.payload, Payload::Genesis(_)) {

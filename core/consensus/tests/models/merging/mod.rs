@@ -2,18 +2,19 @@
 //!
 //! # The rules
 //!
-//! A generation has a *weight* at each place in its log: whether it is established, the client
-//! commands up to there, the most voters up to there, and its number, compared in this order. It is
-//! established once it has had commands and more than one voter at the same time.
+//! A generation *loses* to another if the other has all of its writes and more. If neither or both
+//! have all writes of the other, the epoch decides, then whether a generation is established, and
+//! then its age. The model uses the generation's number for its age. All generations are in memory.
+//! The `conflicts` model covers durable ones.
 //!
-//! 1. A leader that has heard of a heavier generation appends `Sealed`. The entry is void unless
-//!    the log weighs less than the other generation *at that place*.
-//! 2. Behind a valid `Sealed` commands are void. Neither they nor new voters add to the weight.
+//! 1. A leader that has heard of a winning generation appends `Sealed`. The entry has no effect
+//!    unless its own generation loses *at that position*.
+//! 2. After an effective `Sealed`, commands and `Established` have no effect.
 //! 3. If the other generation does not answer, or is sealed itself, the leader appends `Reopened`.
 //!    Behind it the generation takes commands again.
 //! 4. A member that knows of a committed seal goes over. Before it leaves, it needs the state of an
-//!    unsealed member of any other generation. That state must weigh more than its own generation
-//!    did at the seal. The member is then a learner of the other generation.
+//!    unsealed member of any other generation. Its own generation, as of the seal, must lose to
+//!    that state. The member is then a learner of the other generation.
 //! 5. A member whose log has a `Reopened` behind the seal stays, whether the entry is committed or
 //!    not. There is one exception: so many voters have left by that seal, or by an earlier one,
 //!    that the others are no majority. Then the entry was not committed, and the member may leave.
@@ -26,7 +27,7 @@
 //!   lost with its leader is a step that does not happen. `Reopened` is accepted by one voter at a
 //!   time, as rule 5 is about members that have accepted it.
 //! - Any step may be delayed for ever. This covers lost messages, slow nodes and partitions.
-//! - A leader may have heard any weight that a generation has ever had. The model takes the newest
+//! - A leader may have heard any summary that a generation has ever had. The model takes the newest
 //!   one: a seal that is valid with an older one is valid with it too.
 //! - Members die for good. An operator may make a new generation of what one member has applied, if
 //!   its own has lost its majority. The others that are left there follow.
@@ -38,26 +39,12 @@
 //!
 //! # What holds
 //!
-//! Without recoveries: seals lead to heavier generations only, so that they never form a circle and
+//! Without recoveries: seals lead to winning generations only, so that they never form a circle and
 //! one generation is open. One death loses the state of one generation at most. An open generation
 //! has its commands on a majority. With recoveries a circle can form, and `Reopened` opens it.
 //!
 //! Fair steps lead from every state to one open generation with all living members, or to a state
 //! that [waits for an operator](Merging::waits_for_operator) because too many voters have died.
-//!
-//! All states were looked at within these bounds. The tests take smaller ones.
-//!
-//! | voters at the start | commands | deaths | promotions | on old news | recoveries | states |
-//! | --- | --- | --- | --- | --- | --- | --- |
-//! | 3 and 1 | 3 | 1 | 2 | 2 | 0 | 144,804 |
-//! | 3 and 2 | 3 | 2 | 1 | 1 | 0 | 326,309 |
-//! | 3 and 3 | 2 | 1 | 0 | 2 | 0 | 392,273 |
-//! | 3 and 3 | 3 | 1 | 1 | 1 | 0 | 3,368,668 |
-//! | 1, 1 and 1 | 3 | 2 | 3 | 1 | 0 | 125,962 |
-//! | 2, 2 and 2 | 1 | 1 | 0 | 1 | 0 | 145,063 |
-//! | 3, 2 and 1 | 1 | 1 | 0 | 1 | 0 | 118,373 |
-//! | 2 and 2 | 3 | 1 | 2 | 2 | 1 | 1,679,399 |
-//! | 3 and 3 | 2 | 2 | 0 | 1 | 1 | 735,585 |
 
 mod state;
 mod steps;
@@ -76,6 +63,8 @@ struct Bounds {
     deaths: u8,
     /// Learners that become voters.
     promotions: u8,
+    /// Generations that become established.
+    establishments: u8,
     /// Entries on old news: a seal into a generation that has lost its majority or is sealed by
     /// now, or a reopening although the other generation can be reached.
     old_news: u8,
@@ -87,11 +76,11 @@ struct Bounds {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Rules {
     All,
-    /// Not 1: a seal is valid if any earlier place weighed less, such as the last that the leader
+    /// Not 1: a seal is valid if the generation lost at any earlier place, such as the last that the leader
     /// had applied.
     SealJudgedByLeader,
-    /// Not 2: new voters add to the weight behind a seal.
-    VotersCountBehindSeal,
+    /// Not 2: a sealed generation can become established.
+    EstablishedBehindSeal,
     /// Not 3.
     NoReopening,
     /// Not 4: a member leaves first and takes the state later.
@@ -121,6 +110,7 @@ enum Action {
     Command(u8),
     Seal { generation: u8, into: u8 },
     Promote(u8),
+    Establish(u8),
     CatchUp(u8),
     Apply(u8),
     AcceptReopening(u8),
@@ -137,6 +127,7 @@ impl fmt::Debug for Action {
             Self::Command(id) => write!(f, "{id} commits a command"),
             Self::Seal { generation, into } => write!(f, "{generation} is sealed into {into}"),
             Self::Promote(id) => write!(f, "a learner of {id} becomes a voter"),
+            Self::Establish(id) => write!(f, "{id} becomes established"),
             Self::CatchUp(id) => write!(f, "a member of {id} gets all entries"),
             Self::Apply(id) => write!(f, "a member of {id} hears that its entries are committed"),
             Self::AcceptReopening(id) => write!(f, "a voter of {id} accepts a reopening"),
@@ -169,6 +160,7 @@ impl Model for Merging {
                 self.command(state, generation, steps);
                 self.seal(state, generation, steps);
                 self.promote(state, generation, steps);
+                self.establish(state, generation, steps);
                 self.lose_reopening(state, generation, steps);
             }
         }
@@ -208,7 +200,7 @@ impl Model for Merging {
     }
 }
 
-const SEALED_UPWARDS: &str = "seals lead to heavier generations";
+const SEALED_UPWARDS: &str = "seals lead to winning generations";
 const ONE_IS_OPEN: &str = "one generation is open";
 const STATE_IS_KEPT: &str = "a death loses the state of one generation at most";
 const MAJORITY_HOLDS: &str = "a majority of an open generation has its commands";
@@ -216,7 +208,7 @@ const MAJORITY_HOLDS: &str = "a majority of an open generation has its commands"
 fn is_sealed_upwards(state: &State) -> bool {
     state.generations().all(|id| {
         let into = state.log(id).newest().sealed;
-        into.is_none_or(|into| state.newest_weight(id) < state.newest_weight(into))
+        into.is_none_or(|into| state.newest_rank(id) < state.newest_rank(into))
     })
 }
 
@@ -229,13 +221,13 @@ fn is_one_open(state: &State) -> bool {
 fn is_state_kept(state: &State, deaths: u8) -> bool {
     let kept = state
         .living()
-        .map(|member| state.weight(member.generation, member.accepted));
-    let Some(heaviest) = kept.max() else {
+        .map(|member| state.rank(member.generation, member.accepted));
+    let Some(best) = kept.max() else {
         return true;
     };
     let lost = state
         .generations()
-        .filter(|&id| state.newest_weight(id) > heaviest);
+        .filter(|&id| state.newest_rank(id) > best);
     lost.count() <= deaths.into()
 }
 

@@ -16,17 +16,16 @@ const PLACES: usize = 12;
 /// The generation of a member that is dead.
 const NOWHERE: u8 = u8::MAX;
 
-/// Whether the generation is established, its commands, the most voters that it has had, and its
-/// number.
-pub(super) type Weight = (bool, u8, u8, u8);
+/// Whether the generation has writes, whether it is established, and its number. Without
+/// recoveries, a generation loses to exactly those with a greater rank.
+pub(super) type Rank = (bool, bool, u8);
 
 /// What a generation's log says, read up to one place.
 #[derive(Clone, Copy, Default, Eq, Hash, PartialEq)]
 pub(super) struct Place {
-    /// Whether it has had commands and more than one voter at once.
     pub(super) established: bool,
+    /// The commands in its own log.
     pub(super) commands: u8,
-    pub(super) most_voters: u8,
     /// Voters that it has there, with those that have died or gone over since.
     pub(super) voters: u8,
     /// The generation that it is sealed into.
@@ -34,13 +33,6 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// The same place, where its voters count for the weight.
-    pub(super) fn weighed(mut self) -> Self {
-        self.most_voters = self.most_voters.max(self.voters);
-        self.established |= self.commands > 0 && self.voters > 1;
-        self
-    }
-
     pub(super) fn majority(&self) -> usize {
         self.voters as usize / 2 + 1
     }
@@ -55,6 +47,8 @@ pub(super) struct Log {
     pub(super) last: u8,
     /// The generation that had lost its majority, and from which a recovery made this one.
     pub(super) recovered_from: Option<u8>,
+    /// The number of commands that it has inherited from that generation.
+    pub(super) inherited: u8,
 }
 
 impl Log {
@@ -110,6 +104,7 @@ impl Log {
         let mut numbers = [0; PLACES];
         let mut kept = Self {
             recovered_from: self.recovered_from,
+            inherited: self.inherited,
             ..Self::default()
         };
         let places = (0..=self.last).filter(|place| used >> place & 1 == 1);
@@ -195,7 +190,7 @@ impl State {
                 voters,
                 ..Place::default()
             };
-            *log = Log::new(place.weighed(), None);
+            *log = Log::new(place, None);
             for member in free.by_ref().take(voters as usize) {
                 member.enter(id, 1, true);
             }
@@ -224,19 +219,41 @@ impl State {
             .filter(move |member| member.generation == generation)
     }
 
-    pub(super) fn weight(&self, generation: u8, place: u8) -> Weight {
+    pub(super) fn rank(&self, generation: u8, place: u8) -> Rank {
         let place = self.log(generation).at(place);
-        (
-            place.established,
-            place.commands,
-            place.most_voters,
-            generation,
-        )
+        (place.commands > 0, place.established, generation)
     }
 
-    /// The greatest weight that anybody can have heard of `generation`.
-    pub(super) fn newest_weight(&self, generation: u8) -> Weight {
-        self.weight(generation, self.log(generation).last)
+    pub(super) fn newest_rank(&self, generation: u8) -> Rank {
+        self.rank(generation, self.log(generation).last)
+    }
+
+    /// Returns how many commands of each generation a generation has at a place.
+    fn writes(&self, (generation, place): (u8, u8)) -> [u8; GENERATIONS] {
+        let (log, mut writes) = (self.log(generation), [0; GENERATIONS]);
+        writes[generation as usize] = log.at(place).commands;
+        if let Some(parent) = log.recovered_from {
+            writes[parent as usize] = log.inherited;
+        }
+        writes
+    }
+
+    /// Returns whether one generation loses to another, each at a place of its log.
+    pub(super) fn loses(&self, ours: (u8, u8), theirs: (u8, u8)) -> bool {
+        let includes = |one, other| {
+            let mut pairs = self.writes(one).into_iter().zip(self.writes(other));
+            pairs.all(|(one, other)| one >= other)
+        };
+        let rank = |(generation, place): (u8, u8)| {
+            let log = self.log(generation);
+            let epoch = log.recovered_from.is_some();
+            (epoch, log.at(place).established, generation)
+        };
+        match (includes(theirs, ours), includes(ours, theirs)) {
+            (true, false) => true,
+            (false, true) => false,
+            _ => rank(ours) < rank(theirs),
+        }
     }
 
     pub(super) fn has_majority(&self, generation: u8) -> bool {
@@ -326,9 +343,6 @@ impl fmt::Debug for State {
 impl fmt::Debug for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "commands {}, voters {}", self.commands, self.voters)?;
-        if self.most_voters > self.voters {
-            write!(f, ", once {}", self.most_voters)?;
-        }
         if self.established {
             write!(f, ", established")?;
         }

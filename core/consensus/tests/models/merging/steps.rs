@@ -54,24 +54,23 @@ impl Merging {
             return;
         }
         let commands = newest.commands + 1;
-        let place = Place { commands, ..newest }.weighed();
+        let place = Place { commands, ..newest };
         for mut next in self.commits(state, generation, place, 0) {
             next.left.commands -= 1;
             add(steps, Action::Command(generation), next, false);
         }
     }
 
-    /// The generation can be sealed into each one that has claimed a greater weight.
+    /// The generation can be sealed into each one to which it loses.
     pub(super) fn seal(&self, state: &State, generation: u8, steps: &mut Steps) {
         let log = state.log(generation);
         if log.newest().sealed.is_some() {
             return;
         }
         for into in state.generations().filter(|&into| into != generation) {
-            let claim = state.newest_weight(into);
-            let is_less = state.newest_weight(generation) < claim;
-            let was_less = || (0..=log.last).any(|place| state.weight(generation, place) < claim);
-            let is_valid = is_less || self.rules == Rules::SealJudgedByLeader && was_less();
+            let loses_at = |place| state.loses((generation, place), (into, state.log(into).last));
+            let is_valid = loses_at(log.last)
+                || self.rules == Rules::SealJudgedByLeader && (0..log.last).any(loses_at);
             let is_fresh = state.is_open(into);
             if !is_valid || !is_fresh && state.left.old_news == 0 {
                 continue;
@@ -94,10 +93,7 @@ impl Merging {
         }
         let newest = state.log(generation).newest();
         let voters = newest.voters + 1;
-        let mut place = Place { voters, ..newest };
-        if newest.sealed.is_none() || self.rules == Rules::VotersCountBehindSeal {
-            place = place.weighed();
-        }
+        let place = Place { voters, ..newest };
         for (number, member) in state.members.iter().enumerate() {
             if member.generation != generation || member.votes {
                 continue;
@@ -107,6 +103,19 @@ impl Merging {
                 next.left.promotions -= 1;
                 add(steps, Action::Promote(generation), next, false);
             }
+        }
+    }
+
+    pub(super) fn establish(&self, state: &State, generation: u8, steps: &mut Steps) {
+        let mut place = state.log(generation).newest();
+        let has_effect = place.sealed.is_none() || self.rules == Rules::EstablishedBehindSeal;
+        if state.left.establishments == 0 || place.established || !has_effect {
+            return;
+        }
+        place.established = true;
+        for mut next in self.commits(state, generation, place, 0) {
+            next.left.establishments -= 1;
+            add(steps, Action::Establish(generation), next, false);
         }
     }
 
@@ -177,7 +186,7 @@ impl Merging {
                 sealed,
                 ..log.newest()
             };
-            next.commit(generation, quorum, place.weighed());
+            next.commit(generation, quorum, place);
         }
         add(steps, Action::AcceptReopening(generation), next, is_due);
     }
@@ -211,11 +220,11 @@ impl Merging {
                 if into == generation || state.log(into).at(place).sealed.is_some() {
                     continue;
                 }
-                let is_heavier = state.weight(into, place) > state.weight(generation, seal);
+                let wins = state.loses((generation, seal), (into, place));
                 let may_take = match self.rules {
                     Rules::NoStateInHand | Rules::AnyStateInHand => Some(into) == named,
-                    Rules::NamedTargetOnly => Some(into) == named && is_heavier,
-                    _ => is_heavier,
+                    Rules::NamedTargetOnly => Some(into) == named && wins,
+                    _ => wins,
                 };
                 if self.rules == Rules::NoStateInHand {
                     place = 0;
@@ -293,12 +302,15 @@ impl Merging {
         };
         let mut next = *state;
         next.left.recoveries -= 1;
+        let applied = state.log(generation).at(member.applied);
         let first = Place {
             voters: 1,
+            commands: 0,
             sealed: None,
-            ..state.log(generation).at(member.applied)
+            ..applied
         };
         next.logs[free] = Log::new(first, Some(generation));
+        next.logs[free].inherited = applied.commands;
         next.members[number].enter(free as u8, 1, true);
         add(steps, Action::Recover(generation), next, false);
     }

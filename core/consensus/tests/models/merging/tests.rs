@@ -5,35 +5,44 @@ use crate::search::{Model, Report, Step, search};
 
 const STATES_MAX: usize = 20_000_000;
 
-/// Voters of each generation at the start. Commands, deaths, promotions, entries on old news and
-/// recoveries, at most.
-type Run = (&'static [u8], [u8; 5]);
+/// Voters of each generation at the start. Commands, deaths, promotions, establishments, entries on
+/// old news and recoveries, at most.
+type Run = (&'static [u8], [u8; 6]);
 
-const SMALL: [Run; 4] = [
-    (&[3, 1], [2, 1, 1, 1, 0]),
-    (&[3, 2], [2, 1, 0, 1, 0]),
-    (&[2, 1, 1], [1, 1, 0, 1, 0]),
-    (&[2, 2], [2, 1, 0, 1, 1]),
+const SMALL: [Run; 5] = [
+    (&[3, 1], [2, 1, 1, 0, 1, 0]),
+    (&[2, 1], [2, 1, 0, 2, 1, 0]),
+    (&[3, 2], [2, 1, 0, 0, 1, 0]),
+    (&[2, 1, 1], [1, 1, 0, 0, 1, 0]),
+    (&[2, 2], [2, 1, 0, 0, 1, 1]),
 ];
 
 const LARGE: [Run; 9] = [
-    (&[3, 1], [3, 1, 2, 2, 0]),
-    (&[3, 2], [3, 2, 1, 1, 0]),
-    (&[3, 3], [2, 1, 0, 2, 0]),
-    (&[3, 3], [3, 1, 1, 1, 0]),
-    (&[1, 1, 1], [3, 2, 3, 1, 0]),
-    (&[2, 2, 2], [1, 1, 0, 1, 0]),
-    (&[3, 2, 1], [1, 1, 0, 1, 0]),
-    (&[2, 2], [3, 1, 2, 2, 1]),
-    (&[3, 3], [2, 2, 0, 1, 1]),
+    (&[3, 1], [3, 1, 2, 0, 2, 0]),
+    (&[3, 2], [3, 2, 1, 0, 1, 0]),
+    (&[3, 3], [2, 1, 0, 0, 2, 0]),
+    (&[3, 3], [3, 1, 1, 0, 1, 0]),
+    (&[1, 1, 1], [3, 2, 3, 2, 1, 0]),
+    (&[2, 2, 2], [1, 1, 0, 0, 1, 0]),
+    (&[3, 2, 1], [1, 1, 0, 0, 1, 0]),
+    (&[2, 2], [3, 1, 2, 0, 2, 1]),
+    (&[3, 3], [2, 2, 0, 0, 1, 1]),
 ];
 
 fn merging((voters, bounds): Run, rules: Rules) -> Merging {
-    let [commands, deaths, promotions, old_news, recoveries] = bounds;
+    let [
+        commands,
+        deaths,
+        promotions,
+        establishments,
+        old_news,
+        recoveries,
+    ] = bounds;
     let bounds = Bounds {
         commands,
         deaths,
         promotions,
+        establishments,
         old_news,
         recoveries,
     };
@@ -68,31 +77,31 @@ fn broken(run: Run, rules: Rules) -> &'static str {
 
 #[test]
 fn a_seal_that_the_leader_judges_closes_both_generations() {
-    let run: Run = (&[3, 1], [1, 0, 0, 1, 0]);
+    let run: Run = (&[3, 1], [1, 0, 0, 0, 1, 0]);
     assert_eq!(broken(run, Rules::SealJudgedByLeader), ONE_IS_OPEN);
 }
 
 #[test]
-fn voters_that_count_behind_a_seal_close_a_circle() {
-    let run: Run = (&[1, 1, 1], [0, 0, 1, 1, 0]);
-    assert_eq!(broken(run, Rules::VotersCountBehindSeal), ONE_IS_OPEN);
+fn a_rank_that_rises_behind_a_seal_closes_a_circle() {
+    let run: Run = (&[1, 1, 1], [0, 0, 0, 1, 1, 0]);
+    assert_eq!(broken(run, Rules::EstablishedBehindSeal), ONE_IS_OPEN);
 }
 
 #[test]
 fn members_that_leave_without_the_other_state_can_lose_both() {
-    let run: Run = (&[3, 1], [1, 1, 0, 0, 0]);
+    let run: Run = (&[3, 1], [2, 1, 0, 0, 0, 0]);
     assert_eq!(broken(run, Rules::NoStateInHand), STATE_IS_KEPT);
 }
 
 #[test]
 fn a_member_that_leaves_with_an_old_state_can_lose_both() {
-    let run: Run = (&[1, 1, 1], [1, 1, 0, 0, 0]);
+    let run: Run = (&[1, 1, 1], [1, 1, 0, 0, 0, 0]);
     assert_eq!(broken(run, Rules::AnyStateInHand), STATE_IS_KEPT);
 }
 
 #[test]
 fn a_voter_that_leaves_behind_a_reopening_can_leave_with_new_commands() {
-    let run: Run = (&[3, 1], [2, 0, 0, 1, 0]);
+    let run: Run = (&[3, 1], [2, 0, 0, 0, 1, 0]);
     assert_eq!(broken(run, Rules::LeavesBehindReopening), MAJORITY_HOLDS);
 }
 
@@ -104,25 +113,25 @@ fn gets_stuck(run: Run, rules: Rules) -> bool {
 
 #[test]
 fn without_reopening_a_generation_waits_for_one_that_is_dead() {
-    let run: Run = (&[3, 1], [1, 1, 0, 0, 0]);
+    let run: Run = (&[3, 1], [1, 1, 0, 0, 0, 0]);
     assert!(gets_stuck(run, Rules::NoReopening));
 }
 
 #[test]
 fn a_member_that_stays_behind_a_lost_reopening_is_left_alone() {
-    let run: Run = (&[3, 1], [1, 0, 0, 1, 0]);
+    let run: Run = (&[3, 1], [1, 0, 0, 0, 1, 0]);
     assert!(gets_stuck(run, Rules::StaysBehindReopening));
 }
 
 #[test]
 fn a_member_that_nobody_tells_of_the_seal_is_left_alone() {
-    let run: Run = (&[3, 1], [1, 0, 0, 0, 0]);
+    let run: Run = (&[3, 1], [1, 0, 0, 0, 0, 0]);
     assert!(gets_stuck(run, Rules::NobodyTells));
 }
 
 #[test]
 fn a_member_that_waits_for_a_sealed_target_is_left_alone() {
-    let run: Run = (&[2, 2, 1], [1, 0, 0, 0, 0]);
+    let run: Run = (&[2, 2, 1], [1, 0, 0, 0, 0, 0]);
     assert!(gets_stuck(run, Rules::NamedTargetOnly));
 }
 
@@ -160,7 +169,7 @@ impl Model for WithoutCircle {
 /// [`SMALL`] has the same run, in which no state is stuck.
 #[test]
 fn a_recovery_can_close_a_circle_that_only_a_reopening_opens() {
-    let run: Run = (&[2, 2], [2, 1, 0, 1, 1]);
+    let run: Run = (&[2, 2], [2, 1, 0, 0, 1, 1]);
     let report = search(&WithoutCircle(merging(run, Rules::All)), STATES_MAX);
     println!("{report}");
     assert!(report.broken.is_some(), "{report}");

@@ -5,7 +5,9 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{Hooks, Ledger, List, Packet, node_of};
-use smalti_consensus::{CommandsBuilder, Event, Kept, Message, Outcome, Output, Payload};
+use smalti_consensus::{
+    CommandsBuilder, Event, Kept, Message, Outcome, Output, Payload, ReadError,
+};
 
 use crate::names::{Names, name};
 use crate::show::{list, text};
@@ -85,6 +87,16 @@ impl Hooks<List> for Trace {
                 let (read, state) = (&self.reads[read.0 as usize - 1], list(machine));
                 let line = format!("read {read} at {}: {state}", version.index);
                 (Detail::Events, line)
+            }
+            Output::Backup(backup) => {
+                let commands = backup.state.iter().map(|command| text(command));
+                let commands = commands.collect::<Vec<_>>().join(" ");
+                let generation = self.names.generation(Some(&backup.version.generation));
+                (Detail::Events, format!("backs up {generation}: {commands}"))
+            }
+            Output::ReadFailed(read, ReadError::Conflict(_)) => {
+                let read = &self.reads[read.0 as usize - 1];
+                (Detail::Events, format!("read {read} fails: conflict"))
             }
             Output::ReadFailed(read, error) => {
                 let read = &self.reads[read.0 as usize - 1];

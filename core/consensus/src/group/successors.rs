@@ -1,0 +1,57 @@
+//! Uses node names to prove that a member of an in-memory group has failed.
+
+use std::collections::BTreeMap;
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::state::Group;
+use super::survey::Answer;
+use crate::{NodeName, Payload};
+
+impl Group {
+    /// Returns the local node's name and uptime, for a hello.
+    pub(super) fn name_and_uptime(&self, now: Instant) -> Option<(NodeName, Duration)> {
+        self.name.map(|it| (it.name, now.since(it.since)))
+    }
+
+    /// Records the name and uptime from a writer's hello.
+    pub(super) fn note_name(&mut self, now: Instant, peer: PeerId, named: (NodeName, Duration)) {
+        let (name, uptime) = named;
+        let ignores_uptime = mutant!(self.config, SuccessorStartedEarlier);
+        let started_at = if ignores_uptime { now } else { now - uptime };
+        self.ctx.names.insert(peer, name, started_at, now);
+    }
+
+    /// Appends a name that two members hold at the same time. Members that have met only one of
+    /// them at a time would otherwise mistake a partition for a restart.
+    pub(super) fn log_shared_name(&mut self, now: Instant) {
+        if let Some(name) = self.ctx.unlogged_shared_name(now)
+            && !mutant!(self.config, SharedNameNotLogged)
+        {
+            self.propose(now, Payload::SharedName(name));
+        }
+    }
+
+    /// Returns the successor of each known member whose successor is among `answers`.
+    pub(super) fn successors(
+        &self,
+        now: Instant,
+        answers: &BTreeMap<PeerId, Answer>,
+    ) -> BTreeMap<PeerId, PeerId> {
+        // The entry may be committed although this member does not know it yet.
+        let is_shared = |name| {
+            let mut entries = self.unapplied_entries();
+            entries.any(|entry| entry.payload == Payload::SharedName(name))
+        };
+        let known = self.recovering.known.iter();
+        let pairs = known.filter_map(|member| {
+            let successor = self.ctx.successor_of(now, &member.peer)?;
+            let name = self.ctx.names.of(&successor)?;
+            (answers.contains_key(&successor) && !is_shared(name))
+                .then_some((member.peer, successor))
+        });
+        pairs.collect()
+    }
+}

@@ -1,0 +1,161 @@
+//! Tracks which processes have held which node name, to find the successor of a failed member.
+//!
+//! An in-memory node usually restarts with a new key, so only its name links it to its predecessor.
+//! Names are not unique, however. A process is therefore a successor only if no two holders of its
+//! name have ever run at the same time.
+
+use std::collections::BTreeMap;
+
+use smalti_base::id::PeerId;
+use smalti_base::time::{Duration, Instant};
+
+use super::context::{Context, Peer, Pulse};
+use crate::{LocalName, NodeName, SharedNames};
+
+/// A message of a failed process may be handled this long after its successor has started.
+const DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// With the default settings, the failure detector reports an unresponsive node within this time.
+const DETECTION_MAX: Duration = Duration::from_millis(2_500);
+
+/// The maximum number of disconnected non-voters whose names are remembered.
+const DISCONNECTED_MAX: usize = 256;
+
+/// A process that has held a name.
+#[derive(Clone, Copy, Debug)]
+struct Holder {
+    peer: PeerId,
+    started_at: Instant,
+    /// The last sign of life before the current connection.
+    heard_at: Instant,
+}
+
+/// The names of the writers that this member has met.
+#[derive(Debug, Default)]
+pub(crate) struct Names {
+    /// The holders of each name, in the order in which they started.
+    holders: BTreeMap<NodeName, Vec<Holder>>,
+    of_peer: BTreeMap<PeerId, NodeName>,
+    /// The shared names according to the applied log.
+    pub(crate) shared: SharedNames,
+}
+
+impl Names {
+    pub(crate) fn new(local: PeerId, name: Option<LocalName>) -> Self {
+        let mut names = Self::default();
+        if let Some(LocalName { name, since }) = name {
+            names.insert(local, name, since, Instant::FAR_FUTURE);
+        }
+        names
+    }
+
+    /// Returns the name of a peer or of the local node.
+    pub(crate) fn of(&self, peer: &PeerId) -> Option<NodeName> {
+        self.of_peer.get(peer).copied()
+    }
+
+    /// Returns the earlier holders of the name of `peer`, unless that name is shared.
+    pub(super) fn predecessors(&self, peer: PeerId) -> impl Iterator<Item = PeerId> {
+        let name = self.of(&peer).filter(|name| !self.shared.contains(name));
+        let holders = name.and_then(|name| self.holders.get(&name));
+        let peers = holders.into_iter().flatten().map(|it| it.peer);
+        peers.take_while(move |it| *it != peer)
+    }
+
+    /// Records that `peer` has held `name` since `started_at`.
+    pub(crate) fn insert(
+        &mut self,
+        peer: PeerId,
+        name: NodeName,
+        started_at: Instant,
+        heard_at: Instant,
+    ) {
+        // Network delay can only make a start look later than it was.
+        let known = self.remove(&peer).filter(|(known, _)| *known == name);
+        let started_at = known.map_or(started_at, |(_, it)| it.started_at.min(started_at));
+        let holders = self.holders.entry(name).or_default();
+        let position = holders.partition_point(|it| it.started_at <= started_at);
+        let holder = Holder {
+            peer,
+            started_at,
+            heard_at,
+        };
+        holders.insert(position, holder);
+        self.of_peer.insert(peer, name);
+    }
+
+    fn remove(&mut self, peer: &PeerId) -> Option<(NodeName, Holder)> {
+        let name = self.of_peer.remove(peer)?;
+        let holders = self.holders.get_mut(&name)?;
+        let holder = holders.remove(holders.iter().position(|it| it.peer == *peer)?);
+        if holders.is_empty() {
+            self.holders.remove(&name);
+        }
+        Some((name, holder))
+    }
+}
+
+impl Peer {
+    /// Returns the latest time at which the peer was certainly alive.
+    pub(super) fn alive_at(&self, now: Instant) -> Instant {
+        // The members of a quiesced group exchange almost no messages.
+        match self.pulse {
+            Pulse::Heard => self.heard_at.max(now - DETECTION_MAX),
+            Pulse::Unknown | Pulse::Silent => self.heard_at,
+        }
+    }
+}
+
+impl Context {
+    /// Records the last sign of life of a peer whose connection has ended.
+    pub(crate) fn note_disconnected(
+        &mut self,
+        now: Instant,
+        (id, peer): (PeerId, &Peer),
+        is_voter: impl Fn(&PeerId) -> bool,
+    ) {
+        let names = &mut self.names;
+        let Some(holders) = names.of(&id).and_then(|it| names.holders.get_mut(&it)) else {
+            return;
+        };
+        for holder in holders.iter_mut().filter(|it| it.peer == id) {
+            holder.heard_at = holder.heard_at.max(peer.alive_at(now));
+        }
+        if names.of_peer.len() > self.peers.len() + DISCONNECTED_MAX {
+            let all = names.holders.values().flatten();
+            let unused = all.filter(|it| !self.peers.contains_key(&it.peer) && !is_voter(&it.peer));
+            if let Some(oldest) = unused.min_by_key(|it| it.heard_at).map(|it| it.peer) {
+                names.remove(&oldest);
+            }
+        }
+    }
+
+    /// Returns whether one of `holders` was heard after another had started.
+    fn overlap(&self, now: Instant, holders: &[Holder]) -> bool {
+        holders.windows(2).any(|pair| {
+            let connected = self.peers.get(&pair[0].peer).map(|it| it.alive_at(now));
+            let heard_at = pair[0].heard_at.max(connected.unwrap_or_default());
+            heard_at > pair[1].started_at + DELAY_MAX
+        })
+    }
+
+    /// Returns a name that two processes have held at the same time, and that is not logged yet.
+    pub(crate) fn unlogged_shared_name(&self, now: Instant) -> Option<NodeName> {
+        let mut names = self.names.holders.iter();
+        let found =
+            names.find(|(name, all)| self.overlap(now, all) && !self.names.shared.contains(name));
+        found.map(|(name, _)| *name)
+    }
+
+    /// Returns the connected process that has replaced `peer` under the same name.
+    pub(crate) fn successor_of(&self, now: Instant, peer: &PeerId) -> Option<PeerId> {
+        let name = self.names.of(peer)?;
+        let holders = self.names.holders.get(&name)?;
+        if self.names.shared.contains(&name) || self.overlap(now, holders) {
+            return None;
+        }
+        let later = holders.iter().rev().take_while(|it| it.peer != *peer);
+        let mut later = later.map(|it| it.peer);
+        later.find(|it| self.peers.contains_key(it))
+    }
+}

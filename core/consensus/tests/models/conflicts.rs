@@ -1,0 +1,292 @@
+//! Conflicts between durable generations, and how operators resolve them.
+//!
+//! This model treats each generation as one replicated state. The `merging` model covers how its
+//! members switch. A leader can act on any summary that another generation has ever reported, so
+//! messages may be delayed without limit. Operators can resolve a conflict in favor of either
+//! generation at any time, also concurrently.
+//!
+//! The search checks three properties:
+//!
+//! - Writes are discarded only if the new generation has them or an operator has discarded them.
+//! - A generation that has lost with writes accepts no commands until an operator keeps it.
+//! - Two generations never wait for an operator because of each other.
+//!
+//! It also checks that fair steps lead to one open generation, or to a conflict that is reported.
+
+use std::cmp::Reverse;
+
+use crate::search::{Model, Report, Step, search};
+
+#[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
+struct Summary {
+    id: usize,
+    /// The set of writes, one bit each.
+    writes: u8,
+    epoch: u8,
+    is_established: bool,
+    overrules: Option<usize>,
+}
+
+impl Summary {
+    const fn includes(self, other: Self) -> bool {
+        other.writes & !self.writes == 0
+    }
+
+    /// Returns `None` if this generation wins, and otherwise whether it needs an operator.
+    fn loses_to(self, other: Self) -> Option<bool> {
+        let rank = |it: Self| (it.epoch, it.is_established, Reverse(it.id));
+        let is_outranked = rank(self) < rank(other);
+        if is_outranked && other.overrules == Some(self.id) {
+            return Some(false);
+        }
+        if !is_outranked && self.overrules == Some(other.id) {
+            return None;
+        }
+        match (other.includes(self), self.includes(other)) {
+            (true, false) => Some(false),
+            (false, true) => None,
+            (is_included, _) => is_outranked.then_some(!is_included),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, Hash)]
+struct Generation {
+    summary: Summary,
+    /// Every summary that the generation has had while it was open.
+    reported: Vec<Summary>,
+    is_sealed: bool,
+    /// The winner of a conflict that needs an operator, and its epoch.
+    winner: Option<(usize, u8)>,
+    has_switched: bool,
+    /// For the checks: the generation has lost with writes, and no operator has kept it since.
+    must_stay_closed: bool,
+    /// For the checks: an operator has discarded the generation.
+    is_discarded: bool,
+}
+
+impl Generation {
+    const fn is_open(&self) -> bool {
+        !self.is_sealed && self.winner.is_none() && !self.has_switched
+    }
+}
+
+#[derive(Clone, Debug, Hash)]
+struct State {
+    generations: Vec<Generation>,
+    writes_left: u8,
+    resolves_left: u8,
+    has_lost_writes: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Rules {
+    All,
+    /// A seal is evaluated with the writes that the leader had when it compared the summaries.
+    SealNotRevalidated,
+    /// Members switch to any open generation that their own would lose to.
+    SwitchesWithoutCheck,
+    /// Lifting a seal also ends the conflict.
+    ConflictEndsWithReopening,
+}
+
+struct Conflicts {
+    /// The initial writes and epoch of each generation.
+    start: &'static [(u8, u8)],
+    rules: Rules,
+}
+
+type Steps = Vec<Step<State, String>>;
+
+impl Conflicts {
+    /// Adds the steps of generation `id` that involve no other generation.
+    fn local_steps(&self, state: &State, id: usize, add: &mut impl FnMut(&str, bool, State)) {
+        let ours = &state.generations[id];
+        if ours.is_open() && state.writes_left > 0 {
+            let mut next = state.clone();
+            next.generations[id].summary.writes |= 16 << state.writes_left;
+            next.writes_left -= 1;
+            add("writes", false, next);
+        }
+        if ours.is_open() && id == 1 && !ours.summary.is_established {
+            let mut next = state.clone();
+            next.generations[id].summary.is_established = true;
+            add("is established", false, next);
+        }
+        if ours.is_sealed {
+            let mut next = state.clone();
+            next.generations[id].is_sealed = false;
+            if self.rules == Rules::ConflictEndsWithReopening {
+                next.generations[id].winner = None;
+            }
+            add("lifts its seal", true, next);
+        }
+        let Some((winner, epoch)) = ours.winner.filter(|_| state.resolves_left > 0) else {
+            return;
+        };
+        for (keep, discard) in [(id, winner), (winner, id)] {
+            let mut next = state.clone();
+            next.resolves_left -= 1;
+            next.generations[discard].is_discarded = true;
+            let kept = &mut next.generations[keep];
+            if !kept.is_sealed && !kept.has_switched {
+                let epoch = kept.winner.map_or(epoch, |it| it.1.max(epoch));
+                kept.summary.epoch = kept.summary.epoch.max(epoch) + 1;
+                kept.summary.overrules = Some(discard);
+                (kept.winner, kept.must_stay_closed) = (None, false);
+                add(&format!("is resolved in favor of {keep}"), false, next);
+            }
+        }
+    }
+
+    /// Returns the state after generation `id` has applied a `Sealed` entry for `target`.
+    fn seal(&self, state: &State, id: usize, target: Summary) -> Option<State> {
+        let mut next = state.clone();
+        let ours = &mut next.generations[id];
+        let mut verdict = ours.summary.loses_to(target);
+        if self.rules == Rules::SealNotRevalidated {
+            verdict = ours.reported.iter().find_map(|it| it.loses_to(target));
+        }
+        let needs_operator = verdict.filter(|_| !ours.is_sealed)?;
+        if needs_operator && ours.winner.is_some_and(|it| it.1 >= target.epoch) {
+            return None;
+        }
+        if !target.includes(ours.summary) {
+            let epoch = ours.winner.map_or(0, |it| it.1).max(target.epoch);
+            (ours.winner, ours.must_stay_closed) = (Some((target.id, epoch)), true);
+        }
+        ours.is_sealed = !needs_operator;
+        Some(next)
+    }
+
+    /// Returns the state after the members of generation `id` have switched to `target`.
+    fn switch(&self, state: &State, id: usize, target: Summary) -> Option<State> {
+        let mut next = state.clone();
+        let ours = &mut next.generations[id];
+        let needs_operator = ours.summary.loses_to(target).filter(|_| ours.is_sealed)?;
+        if needs_operator && self.rules != Rules::SwitchesWithoutCheck {
+            return None;
+        }
+        ours.has_switched = true;
+        next.has_lost_writes |= !target.includes(ours.summary) && !ours.is_discarded;
+        Some(next)
+    }
+}
+
+impl Model for Conflicts {
+    type State = State;
+    type Action = String;
+
+    fn starts(&self) -> Vec<State> {
+        let generation = |(id, &(writes, epoch)): (usize, &(u8, u8))| {
+            let summary = Summary {
+                id,
+                writes,
+                epoch,
+                ..Summary::default()
+            };
+            Generation {
+                summary,
+                reported: vec![summary],
+                ..Generation::default()
+            }
+        };
+        vec![State {
+            generations: self.start.iter().enumerate().map(generation).collect(),
+            writes_left: 2,
+            resolves_left: 2,
+            has_lost_writes: false,
+        }]
+    }
+
+    fn steps(&self, state: &State, steps: &mut Steps) {
+        let remaining = || state.generations.iter().filter(|it| !it.has_switched);
+        for id in remaining().map(|it| it.summary.id) {
+            let mut add = |action: &str, fair: bool, mut next: State| {
+                for it in next.generations.iter_mut().filter(|it| it.is_open()) {
+                    if !it.reported.contains(&it.summary) {
+                        it.reported.push(it.summary);
+                    }
+                }
+                let action = format!("{id} {action}");
+                steps.push(Step { action, next, fair });
+            };
+            self.local_steps(state, id, &mut add);
+            for other in state.generations.iter().filter(|it| it.summary.id != id) {
+                for &target in &other.reported {
+                    let is_current = other.is_open() && target == other.summary;
+                    if let Some(next) = self.seal(state, id, target) {
+                        add(&format!("yields to {target:?}"), is_current, next);
+                    }
+                    if let Some(next) = self.switch(state, id, target).filter(|_| is_current) {
+                        add(&format!("switches to {target:?}"), true, next);
+                    }
+                }
+            }
+        }
+    }
+
+    fn broken_by(&self, state: &State) -> Option<&'static str> {
+        let all = &state.generations;
+        let waits_for = |it: &Generation| it.winner.filter(|_| !it.has_switched).map(|it| it.0);
+        let is_mutual = |it: &Generation| {
+            waits_for(it).is_some_and(|other| waits_for(&all[other]) == Some(it.summary.id))
+        };
+        if state.has_lost_writes {
+            return Some(NOTHING_IS_LOST);
+        }
+        if all.iter().any(|it| it.must_stay_closed && it.is_open()) {
+            return Some(LOSER_STAYS_CLOSED);
+        }
+        all.iter().any(is_mutual).then_some(NOT_MUTUAL)
+    }
+
+    fn is_goal(&self, state: &State) -> bool {
+        let remaining = || state.generations.iter().filter(|it| !it.has_switched);
+        let is_reported = remaining().any(|it| it.winner.is_some());
+        let open = remaining().filter(|it| it.is_open()).count();
+        remaining().all(|it| !it.is_sealed) && (open == 1 || open == 0 && is_reported)
+    }
+}
+
+const NOTHING_IS_LOST: &str = "only an operator discards writes";
+const LOSER_STAYS_CLOSED: &str = "a loser with writes stays closed";
+const NOT_MUTUAL: &str = "two generations never wait for each other";
+
+fn check(start: &'static [(u8, u8)], rules: Rules) -> Report {
+    let report = search(&Conflicts { start, rules }, 1_000_000);
+    println!("{start:?}, {rules:?}: {report}");
+    report
+}
+
+#[test]
+fn only_operators_discard_durable_writes() {
+    // Two creations, a parent and its recovery, and three creations.
+    for start in [
+        &[(0, 0), (0, 0)][..],
+        &[(1, 0), (1, 1)],
+        &[(0, 0), (1, 0), (2, 0)],
+    ] {
+        check(start, Rules::All).assert_sound();
+    }
+}
+
+#[test]
+fn each_rule_is_needed() {
+    for (start, rules, expected) in [
+        (&[(0, 0), (1, 0)][..], Rules::SealNotRevalidated, NOT_MUTUAL),
+        (
+            &[(2, 0), (1, 0), (1, 1)],
+            Rules::SwitchesWithoutCheck,
+            NOTHING_IS_LOST,
+        ),
+        (
+            &[(1, 0), (2, 0)],
+            Rules::ConflictEndsWithReopening,
+            LOSER_STAYS_CLOSED,
+        ),
+    ] {
+        let broken = check(start, rules).broken.map(|it| it.rule);
+        assert_eq!(broken, Some(expected));
+    }
+}
