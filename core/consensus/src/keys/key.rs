@@ -193,10 +193,10 @@ mod tests {
         // A change of the derivation hides the groups that a data directory has.
         assert_eq!(
             ids[0].to_string(),
-            "31644b53cf5e67c69df83b5e8b5563795a85d3020ec8ae291242e882e5617b1c"
+            "73222b680ab4cfe842a5987360867b6a3dd0f62b2717d38deb3de0404d927a9d"
         );
         assert_ne!(ids[0].as_bytes(), key.as_bytes());
-        assert_ne!(*ids[0].as_bytes(), *key.derive(PUBLIC));
+        assert_ne!(*ids[0].as_bytes(), *key.signer().peer_id().as_bytes());
     }
 
     #[test]

@@ -1,0 +1,376 @@
+//! Runs creation state machines over a scripted network, with a stand-in for one group.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{Machine, Mutant};
+
+use crate::creation::messages::ToRegistrar;
+use crate::creation::*;
+use crate::keys::{GroupKey, WriteAccess, WriteKey};
+use crate::{Claim, Generation, Registration, StorageClass, Unconfirmed};
+
+const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
+const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
+pub(super) const CANDIDATE: Claim = Claim::Candidate { has_state: false };
+
+fn group() -> GroupId {
+    KEY.group_id(Some(&WRITE_KEY.verifier()))
+}
+
+fn address(node: usize) -> SocketAddr {
+    ([10, 0, 0, node as u8], 4433).into()
+}
+
+/// Returns a list with one entry without an id for each of `nodes`.
+pub(super) fn list(nodes: &[usize]) -> Vec<ListEntry> {
+    let entry = |node: &usize| ListEntry::Addresses(vec![address(*node)]);
+    nodes.iter().map(entry).collect()
+}
+
+pub(super) fn dns_name() -> Vec<ListEntry> {
+    vec![ListEntry::Names(vec!["all:4433".parse().unwrap()])]
+}
+
+pub(super) struct Node {
+    pub(super) config: Config,
+    pub(super) settings: GroupSettings,
+    /// The nodes to which the DNS name resolves on this node.
+    pub(super) dns: Vec<usize>,
+    pub(super) is_disk_stalled: bool,
+    pub(super) outputs: Vec<GroupOutput>,
+    pub(super) waiting: Option<Waiting>,
+    pub(super) registration: Option<Registration>,
+    machine: Option<Bootstrap>,
+    stored: Stored,
+    saving: Option<Stored>,
+}
+
+/// The messages in flight on a link, in each direction.
+#[derive(Default)]
+struct Link {
+    requests: VecDeque<Request>,
+    replies: VecDeque<Reply>,
+}
+
+pub(super) struct Cluster {
+    pub(super) nodes: Vec<Node>,
+    /// The pairs of nodes whose messages are delayed.
+    pub(super) partitions: BTreeSet<(usize, usize)>,
+    /// The link on which an attempt and all later requests are delayed.
+    pub(super) holds_attempt: Option<(usize, usize)>,
+    /// The creator of each generation, and whether another generation had a member at the time.
+    pub(super) created: Vec<(usize, bool)>,
+    now: Instant,
+    starts: u64,
+    links: BTreeMap<(usize, usize), Link>,
+    inputs: VecDeque<(usize, Input)>,
+}
+
+impl Cluster {
+    /// Creates `count` stopped nodes with the same bootstrap list.
+    pub(super) fn new(count: usize, list: &[ListEntry], mutant: Option<Mutant>) -> Self {
+        let node = |_| Node {
+            config: Config {
+                list: list.to_vec(),
+                mutant,
+                ..Config::new(
+                    PeerId::from_bytes([0; 32]),
+                    Incarnation::from_bytes([0; 16]),
+                )
+            },
+            settings: GroupSettings {
+                prover: Prover::new(&KEY, &WriteAccess::Writer(WRITE_KEY)),
+                storage: StorageClass::Volatile,
+                join_only: false,
+                has_readers: true,
+                needs_ticket: false,
+            },
+            dns: Vec::new(),
+            is_disk_stalled: false,
+            outputs: Vec::new(),
+            waiting: None,
+            registration: None,
+            machine: None,
+            stored: Stored::default(),
+            saving: None,
+        };
+        Self {
+            nodes: (0..count).map(node).collect(),
+            partitions: BTreeSet::new(),
+            holds_attempt: None,
+            created: Vec::new(),
+            now: Instant::ZERO,
+            starts: 0,
+            links: BTreeMap::new(),
+            inputs: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn make_durable(&mut self) {
+        for node in &mut self.nodes {
+            node.settings.storage = StorageClass::Durable;
+        }
+    }
+
+    pub(super) fn make_reader(&mut self, node: usize) {
+        let access = WriteAccess::Reader(WRITE_KEY.verifier());
+        self.nodes[node].settings.prover = Prover::new(&KEY, &access);
+    }
+
+    pub(super) fn id(&self, node: usize) -> PeerId {
+        self.nodes[node].config.local
+    }
+
+    /// Starts or restarts nodes. A node without a disk gets a new key.
+    pub(super) fn start(&mut self, nodes: &[usize]) {
+        for &index in nodes {
+            self.crash(index);
+            self.starts += 1;
+            let node = &mut self.nodes[index];
+            let mut key = [index as u8 + 1; 32];
+            if !node.config.has_disk {
+                key[1..9].copy_from_slice(&self.starts.to_le_bytes());
+            }
+            node.config.local = PeerId::from_bytes(key);
+            node.config.incarnation =
+                Incarnation::from_bytes(u128::from(self.starts).to_le_bytes());
+            let (config, rng) = (node.config.clone(), ChaCha8Rng::seed_from_u64(self.starts));
+            node.machine = Some(Bootstrap::new(self.now, config, node.stored.clone(), rng));
+            let alone = vec![self.id(index)];
+            self.input(index, Input::Unlisted(alone));
+        }
+    }
+
+    /// Stops a node without closing its links.
+    pub(super) fn crash(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        (node.machine, node.saving, node.registration, node.waiting) = (None, None, None, None);
+        self.links
+            .retain(|link, _| link.0 != index && link.1 != index);
+        self.inputs.retain(|(to, _)| *to != index);
+    }
+
+    /// Joins the group with an initial claim.
+    pub(super) fn open(&mut self, node: usize, claim: Claim) {
+        let settings = Box::new(self.nodes[node].settings.clone());
+        self.input(node, Input::Join(group(), settings));
+        self.claim(node, claim);
+    }
+
+    pub(super) fn claim(&mut self, node: usize, claim: Claim) {
+        self.nodes[node].registration = match &claim {
+            Claim::Member(registration) => Some(registration.clone()),
+            _ => None,
+        };
+        self.tell(node, GroupInput::Claim(claim));
+    }
+
+    pub(super) fn leave(&mut self, node: usize) {
+        self.nodes[node].registration = None;
+        self.input(node, Input::Leave(group()));
+    }
+
+    pub(super) fn tell(&mut self, node: usize, input: GroupInput) {
+        self.input(node, Input::Group(group(), input));
+    }
+
+    pub(super) fn input(&mut self, node: usize, input: Input) {
+        self.inputs.push_back((node, input));
+    }
+
+    pub(super) fn partition(&mut self, one: &[usize], other: &[usize]) {
+        let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b)));
+        self.partitions
+            .extend(pairs.flat_map(|(a, b)| [(a, b), (b, a)]));
+    }
+
+    /// Returns whether `node` is a member of a confirmed generation.
+    pub(super) fn is_serving(&self, node: usize) -> bool {
+        let registration = self.nodes[node].registration.as_ref();
+        registration.is_some_and(|it| it.unconfirmed.is_none())
+    }
+
+    /// Delivers messages and expires timers for `seconds`.
+    pub(super) fn run(&mut self, seconds: f64) {
+        let until = self.now + Duration::from_secs_f64(seconds);
+        loop {
+            while self.step(0) {}
+            let machines = self.nodes.iter().enumerate();
+            let timers =
+                machines.filter_map(|(i, it)| Some((it.machine.as_ref()?.poll_timeout()?.0, i)));
+            let Some((at, node)) = timers.min().filter(|(at, _)| *at <= until) else {
+                self.now = until;
+                return;
+            };
+            self.now = self.now.max(at);
+            self.nodes[node]
+                .machine
+                .as_mut()
+                .unwrap()
+                .handle_timeout(self.now);
+            self.drain(node);
+        }
+    }
+
+    /// Handles a pending input or save, or delivers one message on the link that `choice` selects.
+    /// Returns `false` if nothing is pending.
+    pub(super) fn step(&mut self, choice: usize) -> bool {
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            if let Some(stored) = node.saving.take_if(|_| !node.is_disk_stalled) {
+                node.stored = stored;
+                self.inputs.push_back((index, Input::Saved));
+            }
+        }
+        let Some((node, input)) = self
+            .inputs
+            .pop_front()
+            .or_else(|| self.next_message(choice))
+        else {
+            return false;
+        };
+        if let Some(machine) = &mut self.nodes[node].machine {
+            machine.handle(self.now, input);
+            self.drain(node);
+        }
+        true
+    }
+
+    fn next_message(&mut self, choice: usize) -> Option<(usize, Input)> {
+        let mut ready = Vec::new();
+        for (ends, link) in self
+            .links
+            .iter()
+            .filter(|it| !self.partitions.contains(it.0))
+        {
+            let is_held = |it: &Request| {
+                let is_attempt = matches!(&it.0, ToRegistrar::State(_, it) if it.attempt.is_some());
+                is_attempt && self.holds_attempt == Some(*ends)
+            };
+            ready.extend(
+                link.requests
+                    .front()
+                    .filter(|it| !is_held(it))
+                    .map(|_| (*ends, true)),
+            );
+            ready.extend(link.replies.front().map(|_| (*ends, false)));
+        }
+        let ((client, registrar), is_request) = *ready.get(choice.checked_rem(ready.len())?)?;
+        let (from_client, from_registrar) = (self.id(client), self.id(registrar));
+        let link = self.links.get_mut(&(client, registrar))?;
+        Some(match is_request {
+            true => (
+                registrar,
+                Input::Request(from_client, link.requests.pop_front()?),
+            ),
+            false => (
+                client,
+                Input::Reply(from_registrar, link.replies.pop_front()?),
+            ),
+        })
+    }
+
+    fn drain(&mut self, node: usize) {
+        while let Some(output) = self.nodes[node].machine.as_mut().unwrap().poll_output() {
+            self.carry_out(node, output);
+        }
+        self.nodes[node]
+            .machine
+            .as_ref()
+            .unwrap()
+            .check_invariants();
+    }
+
+    fn index_of(&self, peer: PeerId) -> usize {
+        let mut nodes = self.nodes.iter();
+        nodes
+            .position(|it| it.config.local == peer)
+            .unwrap_or(usize::MAX)
+    }
+
+    fn reaches(&self, from: usize, to: usize) -> bool {
+        let is_up = self.nodes.get(to).is_some_and(|it| it.machine.is_some());
+        is_up && !self.partitions.contains(&(from, to))
+    }
+
+    fn carry_out(&mut self, node: usize, output: Output) {
+        match output {
+            Output::Resolve(hosts) => {
+                let found = self.nodes[node].dns.iter().copied().map(address).collect();
+                self.input(node, Input::Resolved(hosts, found));
+            }
+            Output::Identify(at) => {
+                let other = (0..self.nodes.len()).find(|it| address(*it) == at[0]);
+                if let Some(other) = other.filter(|it| self.reaches(node, *it)) {
+                    self.input(node, Input::Identified(at, self.id(other)));
+                }
+            }
+            Output::Connect(peer) if self.reaches(node, self.index_of(peer)) => {
+                self.links
+                    .insert((node, self.index_of(peer)), Link::default());
+                self.input(node, Input::Connected(peer));
+            }
+            Output::Disconnect(peer) => {
+                let ends = (node, self.index_of(peer));
+                let link = self
+                    .links
+                    .remove(&ends)
+                    .filter(|_| self.reaches(ends.0, ends.1));
+                for request in link.unwrap_or_default().requests {
+                    self.input(ends.1, Input::Request(self.id(node), request));
+                }
+            }
+            Output::CloseSession(peer) => drop(self.links.remove(&(self.index_of(peer), node))),
+            Output::Request(peer, request) => {
+                if let Some(link) = self.links.get_mut(&(node, self.index_of(peer))) {
+                    link.requests.push_back(request);
+                }
+            }
+            Output::Reply(peer, reply) => {
+                if let Some(link) = self.links.get_mut(&(self.index_of(peer), node)) {
+                    link.replies.push_back(reply);
+                }
+            }
+            Output::Save(stored) => assert!(self.nodes[node].saving.replace(stored).is_none()),
+            Output::Group(_, output) => self.group_output(node, output),
+            Output::Connect(_) | Output::Advertise(_) => {}
+        }
+    }
+
+    fn group_output(&mut self, node: usize, output: GroupOutput) {
+        match &output {
+            GroupOutput::Create { epoch, .. } => {
+                let has_rival = self.nodes.iter().any(|it| it.registration.is_some());
+                self.created.push((node, has_rival));
+                let registration = Registration {
+                    epoch: *epoch,
+                    unconfirmed: Some(Unconfirmed::Created),
+                    ..registration(self.created.len() as u8)
+                };
+                self.claim(node, Claim::Member(registration));
+            }
+            GroupOutput::Confirm(_) => {
+                let mut registration = self.nodes[node].registration.clone().unwrap();
+                registration.unconfirmed = None;
+                self.claim(node, Claim::Member(registration));
+            }
+            GroupOutput::Waiting(waiting) => self.nodes[node].waiting.clone_from(waiting),
+            GroupOutput::Deleted(_) | GroupOutput::DeleteCommitted => {}
+        }
+        self.nodes[node].outputs.push(output);
+    }
+}
+
+/// Returns the confirmed registration of the generation with this number.
+pub(super) const fn registration(number: u8) -> Registration {
+    Registration {
+        generation: Generation(Digest::from_bytes([number; 32])),
+        epoch: 0,
+        replaces: Vec::new(),
+        unconfirmed: None,
+    }
+}

@@ -1,0 +1,437 @@
+mod cluster;
+
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use smalti_base::time::Duration;
+use smalti_base::{Mutant, MutantTest, assert_noticed};
+
+use self::cluster::{CANDIDATE, Cluster, dns_name, list, registration};
+use super::{GroupInput, GroupOutput, Input, Waiting};
+use crate::{Claim, Registration, Unconfirmed};
+
+/// Returns a running cluster whose first `peers` nodes are the bootstrap list.
+fn started(count: usize, peers: usize, mutant: Option<Mutant>) -> Cluster {
+    let all: Vec<usize> = (0..count).collect();
+    let mut cluster = Cluster::new(count, &list(&all[..peers]), mutant);
+    cluster.start(&all);
+    cluster.run(1.0);
+    cluster
+}
+
+fn create(cluster: &mut Cluster, node: usize) {
+    cluster.open(node, CANDIDATE);
+    cluster.run(1.0);
+    assert!(
+        cluster.is_serving(node),
+        "{:?}",
+        cluster.nodes[node].waiting
+    );
+}
+
+/// Opens the group on `node`, which must wait for `seconds` without creating it.
+fn assert_waits(cluster: &mut Cluster, node: usize, seconds: f64) -> Waiting {
+    let before = cluster.created.len();
+    cluster.open(node, CANDIDATE);
+    cluster.run(seconds);
+    assert_eq!(cluster.created.len(), before, "a second generation exists");
+    cluster.nodes[node].waiting.clone().unwrap()
+}
+
+// ---- Safety rules, each with a deliberate bug ----
+
+fn a_wiped_peer_reads_all_other_tables_first(mutant: Option<Mutant>) {
+    let mut cluster = started(5, 3, mutant);
+    cluster.partition(&[3], &[2]);
+    create(&mut cluster, 3);
+    cluster.partition(&[1, 3], &[0, 2, 4]);
+    cluster.start(&[0]);
+    let waiting = assert_waits(&mut cluster, 4, 50.0);
+    assert!(matches!(waiting, Waiting::FirstSync { .. }), "{waiting}");
+}
+
+fn a_cold_peer_waits_for_members(mutant: Option<Mutant>) {
+    let mut cluster = started(3, 1, mutant);
+    create(&mut cluster, 1);
+    cluster.nodes[0].config.cold_wait = Duration::from_secs(15);
+    cluster.start(&[0]);
+    assert_eq!(
+        assert_waits(&mut cluster, 2, 3.0),
+        Waiting::ColdStart(cluster.id(0))
+    );
+    cluster.run(20.0);
+    assert!(matches!(
+        cluster.nodes[2].waiting,
+        Some(Waiting::Members { .. })
+    ));
+}
+
+/// Peer 0 accepts an attempt and is wiped. Peer 1 serves its first sync and then receives the same
+/// attempt, which it must refuse.
+fn a_sync_invalidates_versions(mutant: Option<Mutant>) {
+    let mut cluster = started(5, 3, mutant);
+    cluster.partition(&[3], &[2]);
+    cluster.partition(&[4], &[1]);
+    cluster.holds_attempt = Some((3, 1));
+    cluster.open(3, CANDIDATE);
+    cluster.run(0.5);
+    cluster.start(&[0]);
+    cluster.run(0.5);
+    cluster.holds_attempt = None;
+    cluster.run(0.1);
+    cluster.partition(&[3], &[0]);
+    cluster.open(4, CANDIDATE);
+    cluster.run(15.0);
+    assert_eq!(cluster.created, [(4, false)]);
+}
+
+fn a_peer_replies_after_its_table_is_durable(mutant: Option<Mutant>) {
+    let mut cluster = Cluster::new(3, &list(&[0]), mutant);
+    cluster.nodes[0].config.has_disk = true;
+    cluster.start(&[0, 1, 2]);
+    cluster.run(1.0);
+    cluster.nodes[0].is_disk_stalled = true;
+    cluster.open(1, CANDIDATE);
+    cluster.run(1.0);
+    cluster.partition(&[1], &[0]);
+    cluster.start(&[0]);
+    cluster.nodes[0].is_disk_stalled = false;
+    create(&mut cluster, 2);
+    assert_eq!(cluster.created, [(2, false)]);
+}
+
+fn a_dns_name_requires_all_addresses(mutant: Option<Mutant>) {
+    let mut cluster = Cluster::new(3, &dns_name(), mutant);
+    for (node, dns) in [vec![0], vec![0, 1, 2], vec![0, 1, 2]]
+        .into_iter()
+        .enumerate()
+    {
+        cluster.nodes[node].dns = dns;
+    }
+    cluster.start(&[0, 1, 2]);
+    cluster.run(1.0);
+    cluster.partition(&[0], &[1, 2]);
+    create(&mut cluster, 0);
+    let waiting = assert_waits(&mut cluster, 1, 50.0);
+    assert_eq!(
+        waiting,
+        Waiting::Unreachable(["10.0.0.0:4433".to_owned()].into())
+    );
+}
+
+fn the_list_of_a_peer_needs_a_quorum_too(mutant: Option<Mutant>) {
+    let mut cluster = Cluster::new(4, &list(&[0]), mutant);
+    cluster.nodes[3].config.list = list(&[1]);
+    cluster.start(&[0, 1, 2, 3]);
+    cluster.open(3, Claim::None);
+    cluster.run(1.0);
+    create(&mut cluster, 2);
+    cluster.partition(&[3], &[0]);
+    assert_waits(&mut cluster, 3, 50.0);
+}
+
+fn a_durable_registration_ends_only_by_command(mutant: Option<Mutant>) {
+    let mut cluster = started(3, 1, mutant);
+    cluster.make_durable();
+    create(&mut cluster, 1);
+    cluster.crash(1);
+    let waiting = assert_waits(&mut cluster, 2, 600.0);
+    assert!(
+        waiting.to_string().contains("smalti group restore"),
+        "{waiting}"
+    );
+    cluster.tell(2, GroupInput::Force { is_restore: true });
+    cluster.run(10.0);
+    assert_eq!(cluster.nodes[2].waiting, Some(Waiting::Restore));
+    cluster.tell(2, GroupInput::Restored);
+    cluster.run(0.0);
+    assert!(cluster.is_serving(2));
+    assert_eq!(cluster.nodes[2].registration.as_ref().unwrap().epoch, 1);
+}
+
+fn a_duplicate_name_proves_nothing(mutant: Option<Mutant>) {
+    let mut cluster = Cluster::new(3, &list(&[0]), mutant);
+    cluster.nodes[1].config.name = Some("localhost:4433".into());
+    cluster.nodes[2].config.name = Some("localhost:4433".into());
+    cluster.start(&[0, 1, 2]);
+    create(&mut cluster, 1);
+    cluster.run(5.0);
+    cluster.partition(&[1], &[0]);
+    assert_waits(&mut cluster, 2, 20.0);
+    cluster.start(&[2]);
+    assert_waits(&mut cluster, 2, 20.0);
+}
+
+fn a_reader_cannot_register_a_group(mutant: Option<Mutant>) {
+    let mut cluster = started(3, 1, mutant);
+    cluster.make_durable();
+    cluster.make_reader(1);
+    cluster.open(1, Claim::Member(registration(99)));
+    cluster.run(1.0);
+    create(&mut cluster, 2);
+}
+
+const RULES: &[MutantTest<Option<Mutant>>] = &[
+    (
+        Mutant::FirstSyncSkipped,
+        a_wiped_peer_reads_all_other_tables_first,
+    ),
+    (Mutant::ColdWaitSkipped, a_cold_peer_waits_for_members),
+    (Mutant::VersionNotCompared, a_sync_invalidates_versions),
+    (Mutant::VersionSurvivesSync, a_sync_invalidates_versions),
+    (
+        Mutant::ReplyBeforeSave,
+        a_peer_replies_after_its_table_is_durable,
+    ),
+    (
+        Mutant::MajorityOfAddresses,
+        a_dns_name_requires_all_addresses,
+    ),
+    (
+        Mutant::ListNotFollowed,
+        the_list_of_a_peer_needs_a_quorum_too,
+    ),
+    (
+        Mutant::DurableRegistrationExpires,
+        a_durable_registration_ends_only_by_command,
+    ),
+    (Mutant::NameProvesTooMuch, a_duplicate_name_proves_nothing),
+    (Mutant::ClaimNotVerified, a_reader_cannot_register_a_group),
+];
+
+#[test]
+fn the_safety_rules_hold() {
+    for (_, test) in RULES {
+        test(None);
+    }
+}
+
+#[test]
+fn each_deliberate_bug_is_detected() {
+    assert_noticed(RULES, Some);
+}
+
+/// Every member is a listed peer, so no sequence of restarts may create a second generation.
+#[test]
+fn random_restarts_and_delays_never_split_a_group() {
+    let mut generations = 0;
+    for seed in 0..100 {
+        let rng = &mut ChaCha8Rng::seed_from_u64(seed);
+        let peers = if seed % 2 == 0 {
+            list(&[0, 1, 2])
+        } else {
+            dns_name()
+        };
+        let mut cluster = Cluster::new(3, &peers, None);
+        for node in 0..3 {
+            cluster.nodes[node].dns = vec![0, 1, 2];
+            cluster.nodes[node].config.has_disk = rng.random_ratio(1, 4);
+            cluster.nodes[node].config.name = Some(format!("node-{node}").into());
+            cluster.start(&[node]);
+            cluster.open(node, CANDIDATE);
+        }
+        // The run is shorter than the failure timeout, after which a partition may split a group.
+        for _ in 0..40 {
+            let node = rng.random_range(0..3);
+            match rng.random_range(0..6) {
+                0 => {
+                    cluster.start(&[node]);
+                    cluster.open(node, CANDIDATE);
+                }
+                1 => cluster.partition(&[node], &[(node + 1) % 3]),
+                2 => cluster.partitions.clear(),
+                3 => cluster.run(rng.random_range(0.0..4.0)),
+                _ => {}
+            }
+            for _ in 0..rng.random_range(0..40) {
+                cluster.step(rng.random_range(0..64));
+            }
+        }
+        cluster.partitions.clear();
+        cluster.run(80.0);
+        assert!(
+            cluster.created.iter().all(|(_, has_rival)| !has_rival),
+            "seed {seed}"
+        );
+        assert_eq!(
+            (0..3).filter(|it| cluster.is_serving(*it)).count(),
+            1,
+            "seed {seed}"
+        );
+        generations += cluster.created.len();
+    }
+    assert!(
+        generations > 130,
+        "few runs have created the group again: {generations}"
+    );
+}
+
+// ---- Progress ----
+
+#[test]
+fn concurrent_candidates_create_one_generation_quickly() {
+    let mut cluster = started(5, 3, None);
+    (0..5).for_each(|node| cluster.open(node, CANDIDATE));
+    cluster.run(0.5);
+    assert_eq!(cluster.created.len(), 1);
+    assert!(cluster.is_serving(cluster.created[0].0));
+}
+
+#[test]
+fn an_in_memory_registration_ends_with_a_leave_a_successor_or_a_timeout() {
+    for (leaves, name, seconds) in [
+        (true, None, 0.0),
+        (false, Some("a"), 5.0),
+        (false, None, 59.0),
+    ] {
+        let mut cluster = Cluster::new(2, &list(&[0]), None);
+        cluster.nodes[1].config.name = name.map(Into::into);
+        cluster.start(&[0, 1]);
+        create(&mut cluster, 1);
+        if leaves {
+            cluster.leave(1);
+            cluster.run(0.0);
+        }
+        cluster.start(&[1]);
+        cluster.open(1, CANDIDATE);
+        cluster.run(f64::max(seconds - 1.0, 0.0));
+        assert_eq!(cluster.is_serving(1), leaves, "{name:?}");
+        cluster.run(3.0);
+        assert!(cluster.is_serving(1), "{name:?}");
+    }
+}
+
+#[test]
+fn a_full_restart_with_disks_needs_no_wait() {
+    let mut cluster = Cluster::new(3, &list(&[0, 1, 2]), None);
+    for node in &mut cluster.nodes {
+        (node.config.has_disk, node.config.cold_wait) = (true, Duration::from_secs(15));
+    }
+    cluster.start(&[0, 1, 2]);
+    cluster.run(16.0);
+    create(&mut cluster, 1);
+    cluster.start(&[0, 1, 2]);
+    create(&mut cluster, 0);
+}
+
+#[test]
+fn a_missing_peer_delays_an_in_memory_group_and_blocks_a_durable_one() {
+    for is_durable in [false, true] {
+        let mut cluster = Cluster::new(3, &list(&[0, 1, 2]), None);
+        if is_durable {
+            cluster.make_durable();
+        }
+        cluster.start(&[0, 1]);
+        let waiting = assert_waits(&mut cluster, 0, 59.0);
+        assert!(waiting.to_string().contains("10.0.0.2:4433"), "{waiting}");
+        cluster.run(2.0);
+        assert_eq!(cluster.is_serving(0), !is_durable);
+    }
+}
+
+#[test]
+fn a_creator_whose_attempt_has_expired_is_not_confirmed() {
+    let mut cluster = started(3, 1, None);
+    cluster.make_durable();
+    cluster.open(1, CANDIDATE);
+    while cluster.created.is_empty() {
+        assert!(cluster.step(0));
+    }
+    cluster.partition(&[1], &[0]);
+    cluster.run(61.0);
+    create(&mut cluster, 2);
+    cluster.crash(2);
+    cluster.partitions.clear();
+    cluster.run(200.0);
+    assert_eq!(cluster.nodes[1].waiting, Some(Waiting::Rival([].into())));
+}
+
+#[test]
+fn a_recovered_generation_waits_for_a_sibling_but_not_for_the_quorum() {
+    let recovered = |number| {
+        Claim::Member(Registration {
+            replaces: vec![registration(1).generation],
+            unconfirmed: Some(Unconfirmed::Recovered),
+            ..registration(number)
+        })
+    };
+    let mut cluster = started(4, 1, None);
+    cluster.open(1, Claim::Member(registration(1)));
+    cluster.open(2, recovered(2));
+    cluster.run(0.5);
+    assert!(cluster.is_serving(2));
+    cluster.open(3, recovered(3));
+    cluster.run(30.0);
+    assert_eq!(
+        cluster.nodes[3].waiting,
+        Some(Waiting::Rival([cluster.id(2)].into()))
+    );
+    cluster.crash(0);
+    cluster.run(10.0);
+    assert!(cluster.is_serving(3));
+}
+
+#[test]
+fn a_tombstone_reaches_absent_members_and_stale_peers() {
+    let mut cluster = started(5, 3, None);
+    cluster.make_durable();
+    create(&mut cluster, 3);
+    cluster.partition(&[2], &[3]);
+    cluster.tell(3, GroupInput::Delete);
+    cluster.run(1.0);
+    assert!(
+        cluster.nodes[3]
+            .outputs
+            .contains(&GroupOutput::DeleteCommitted)
+    );
+    cluster.leave(3);
+    cluster.open(4, Claim::Member(registration(1)));
+    cluster.run(1.0);
+    let deleted = GroupOutput::Deleted(vec![registration(1).generation]);
+    assert!(cluster.nodes[4].outputs.contains(&deleted));
+    cluster.leave(4);
+    create(&mut cluster, 4);
+    assert_eq!(cluster.nodes[4].registration.as_ref().unwrap().epoch, 1);
+}
+
+#[test]
+fn a_node_that_has_lost_its_only_peer_creates_only_new_in_memory_groups() {
+    for case in ["new", "durable", "registered", "expect"] {
+        let mut cluster = Cluster::new(2, &list(&[0]), None);
+        cluster.nodes[1].config.expect = (case == "expect").then_some(1);
+        if case == "durable" {
+            cluster.make_durable();
+        }
+        cluster.start(&[1]);
+        cluster.input(1, Input::CatalogSynced);
+        assert_waits(&mut cluster, 1, 59.0);
+        cluster.tell(1, GroupInput::Advertised(case == "registered"));
+        cluster.run(30.0);
+        assert_eq!(cluster.is_serving(1), case == "new", "{case}");
+    }
+}
+
+#[test]
+fn options_delay_the_creation() {
+    let mut cluster = started(3, 1, None);
+    cluster.nodes[1].settings.join_only = true;
+    assert_eq!(assert_waits(&mut cluster, 1, 100.0), Waiting::JoinOnly);
+    cluster.nodes[2].config.expect = Some(2);
+    cluster.start(&[2]);
+    assert_eq!(assert_waits(&mut cluster, 2, 100.0), Waiting::Expected(2));
+    cluster.nodes[0].settings.needs_ticket = true;
+    assert_eq!(assert_waits(&mut cluster, 0, 100.0), Waiting::Ticket);
+    cluster.tell(0, GroupInput::Admitted);
+    cluster.run(0.0);
+    assert!(cluster.is_serving(0));
+}
+
+#[test]
+fn a_writer_waits_for_readers_with_certified_state() {
+    let mut cluster = started(3, 1, None);
+    cluster.make_reader(1);
+    cluster.open(1, Claim::Certified);
+    cluster.run(1.0);
+    assert_eq!(assert_waits(&mut cluster, 2, 29.0), Waiting::Readers);
+    cluster.run(2.0);
+    assert!(cluster.is_serving(2));
+}
