@@ -24,7 +24,8 @@ pub enum Operation {
     Skip(Position),
     /// Creates an empty group without a bootstrap quorum. See [`Groups::create`](super::Groups::create).
     Create,
-    /// Deletes the group on all nodes. Requires a named operator. See
+    /// Deletes the group on all nodes, and waits for the bootstrap quorum. Requires a named
+    /// operator. See
     /// [`Group::delete`](super::Group::delete).
     Delete,
 }
@@ -83,4 +84,9 @@ pub enum OperationRefused {
         "the node is not waiting to create the group; retry, or use a node that may vote and has a valid ticket"
     )]
     NotWaiting,
+    /// No quorum of the bootstrap peers has stored the deletion within 30 s.
+    #[error(
+        "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still be deleted"
+    )]
+    Unconfirmed,
 }

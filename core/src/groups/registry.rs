@@ -25,7 +25,7 @@ use super::{Stopped, links};
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
 use crate::groups::metrics::GroupMetrics;
-use crate::groups::{Operation, OperationRefused};
+use crate::groups::{COMMAND_TIMEOUT, Operation, OperationRefused};
 use crate::meters::GroupMeter;
 use crate::store::Store;
 use crate::task::Tasks;
@@ -216,6 +216,17 @@ impl Groups {
         operation: Operation,
     ) -> Result<(), OperationRefused> {
         let skips = self.begin(group, is_named, operation)?;
+        if operation == Operation::Delete {
+            let stored = self.0.creation.delete(group);
+            let stored = self
+                .0
+                .tasks
+                .timeout(COMMAND_TIMEOUT, "delete group", stored)
+                .await;
+            return stored
+                .and_then(Result::ok)
+                .ok_or(OperationRefused::Unconfirmed);
+        }
         match skips {
             Some((of, entry)) if !self.0.skipped.add(group, of, entry).await => {
                 Err(OperationRefused::NotStored)
@@ -246,10 +257,7 @@ impl Groups {
             Operation::Delete if !is_named => return Err(OperationRefused::Unnamed),
             Operation::Delete if !joined.may_write => return Err(OperationRefused::ReadOnly),
             Operation::Delete if joined.is_over => return Err(OperationRefused::NotAMember),
-            Operation::Delete => {
-                self.0.creation.send(group, GroupInput::Delete);
-                return Ok(None);
-            }
+            Operation::Delete => return Ok(None),
             Operation::TransferLeadership if status.is_leader() => Event::TransferLeadership,
             Operation::Remove(peer) if status.is_leader() => Event::Remove(peer),
             Operation::TransferLeadership | Operation::Remove(_) => {

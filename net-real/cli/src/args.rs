@@ -116,6 +116,21 @@ pub(crate) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
+    /// Create an empty group without a bootstrap quorum
+    ///
+    /// Use this command if all disks of a durable group are lost and there is no backup, if a
+    /// bootstrap peer is missing at the first start, or if the nodes use join_only. At least one
+    /// node must have opened the group and be waiting for it.
+    ///
+    /// Example: smalti group create orders
+    Create(OperatorArguments),
+    /// Delete a group and all of its data on every node
+    ///
+    /// The group does not need a quorum of its voters. Nodes that are down delete their data when
+    /// they return. Requires an operator that the nodes name with `with_operators`.
+    ///
+    /// Example: smalti group delete orders --operator-secret SECRET
+    Delete(OperatorArguments),
     /// Hands the leadership of a group to another voter, for example before its node is stopped.
     Transfer(OperatorArguments),
     /// Removes a voter whose node is gone for good, so that the group does not wait for it.
@@ -163,7 +178,12 @@ pub(crate) enum GroupCommand {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Puts the state that a backup has in place of that of a group. WHAT WAS WRITTEN SINCE THEN IS LOST.
+    /// Replace the state of a group with a backup
+    ///
+    /// Writes since the backup are lost. If the nodes are waiting for a group that no longer exists,
+    /// the group is created from the backup.
+    ///
+    /// Example: smalti group restore orders orders.backup --operator-secret SECRET
     Restore {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -177,7 +197,9 @@ pub(crate) enum GroupCommand {
 impl GroupCommand {
     const fn arguments(&self) -> &OperatorArguments {
         match self {
-            Self::Transfer(arguments)
+            Self::Create(arguments)
+            | Self::Delete(arguments)
+            | Self::Transfer(arguments)
             | Self::Recover(arguments)
             | Self::Resolve { arguments, .. }
             | Self::Remove { arguments, .. }
@@ -189,6 +211,8 @@ impl GroupCommand {
 
     pub(crate) fn into_parts(self) -> (OperatorArguments, Action) {
         match self {
+            Self::Create(arguments) => (arguments, Action::Create),
+            Self::Delete(arguments) => (arguments, Action::Delete),
             Self::Transfer(arguments) => (arguments, Action::Transfer),
             Self::Remove { arguments, peer } => (arguments, Action::Remove(peer)),
             Self::Recover(arguments) => (arguments, Action::Recover),

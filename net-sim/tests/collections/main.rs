@@ -7,6 +7,7 @@
 
 mod changes;
 mod conditions;
+mod deleting;
 mod kinds;
 mod map;
 mod meeting;

@@ -8,7 +8,7 @@ use std::path::Path;
 use smalti::groups::Backup;
 use smalti::time::{Duration, WallTime};
 
-use super::plan::{find, leader};
+use super::plan::{candidate, find, leader};
 use super::progress::Progress;
 use super::{confirm, say};
 use crate::Failure;
@@ -99,7 +99,17 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
     let backup = Backup::from_bytes(&bytes).map_err(|error| unreadable(&error))?;
     let report = observer.observe().await;
     let group = find(&report, group).map_err(Failure::Impossible)?;
-    let (name, peer) = (&group.name, leader(group).map_err(Failure::Impossible)?);
+    let name = &group.name;
+    let peer = match (leader(group), candidate(group)) {
+        (Err(_), Ok(peer)) if group.voters.is_empty() => {
+            say(&format!(
+                "peer {} creates group {name} from the backup.",
+                peer.short()
+            ))?;
+            peer
+        }
+        (leader, _) => leader.map_err(Failure::Impossible)?,
+    };
     say(&effect(name, &backup, observer.wall()))?;
     if dry_run {
         say("nothing was changed, as --dry-run says")?;

@@ -60,6 +60,7 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
         }
         match plan.operation {
             Operation::Skip(_) => skip(observer, &plan).await,
+            Operation::Delete => delete(observer, &plan).await,
             _ => carry_out(observer, &plan).await,
         }
     })
@@ -74,6 +75,15 @@ async fn skip(observer: &Observer, plan: &Plan) -> Result<bool, Failure> {
         told.map_err(|error| Failure::Impossible(format!("peer {peer}: {error}")))?;
         say(&format!("{peer} passes over it: start its node anew"))?;
     }
+    Ok(true)
+}
+
+/// Deletes a group. The node replies once a quorum of its bootstrap peers has stored the deletion.
+async fn delete(observer: &Observer, plan: &Plan) -> Result<bool, Failure> {
+    let peer = plan.peers[0];
+    let deleted = observer.operate(peer, plan.group, plan.operation).await;
+    deleted.map_err(|error| Failure::Impossible(format!("peer {}: {error}", peer.short())))?;
+    say("done: the group is deleted; a node that opens it again creates an empty group")?;
     Ok(true)
 }
 

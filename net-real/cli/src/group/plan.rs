@@ -11,6 +11,8 @@ use crate::observer::{Group, Report};
 /// What the operator wants.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
+    Create,
+    Delete,
     Transfer,
     /// A voter, by the beginning of its id.
     Remove(String),
@@ -41,6 +43,36 @@ impl Plan {
         let group = find(report, group)?;
         let name = &group.name;
         let (peers, operation, effect) = match action {
+            Action::Create => {
+                if let Some(member) = group
+                    .members
+                    .iter()
+                    .find(|it| group.voters.contains(&it.peer))
+                {
+                    return Err(format!(
+                        "group {name} exists on peer {}; if it has lost its quorum, run `smalti group recover`",
+                        member.peer.short()
+                    ));
+                }
+                let peer = candidate(group)?;
+                let effect = format!(
+                    "peer {} creates group {name} EMPTY.\n\
+                     If the group still exists on nodes that are unreachable now, the two generations conflict when they meet.",
+                    peer.short()
+                );
+                (vec![peer], Operation::Create, effect)
+            }
+            Action::Delete => {
+                let running = group.members.iter().filter(|it| it.role != "stopped");
+                let voter = running
+                    .map(|it| it.peer)
+                    .find(|it| group.voters.contains(it));
+                let peer = voter.map_or_else(|| candidate(group), Ok)?;
+                let effect = format!(
+                    "group {name} and ALL OF ITS DATA are deleted on every node. This cannot be undone."
+                );
+                (vec![peer], Operation::Delete, effect)
+            }
             Action::Transfer => {
                 let leader = leader(group)?;
                 if group.voters.len() < 2 {
@@ -186,6 +218,16 @@ pub(super) fn leader(group: &Group) -> Result<PeerId, String> {
     leader.ok_or_else(|| {
         let name = &group.name;
         format!("group {name} has no leader: `smalti inspect` says what is wrong")
+    })
+}
+
+/// Returns a member that is waiting for the group and can create it.
+pub(super) fn candidate(group: &Group) -> Result<PeerId, String> {
+    let mut members = group.members.iter();
+    let candidate = members.find(|it| it.unavailable.as_ref().is_some_and(|it| it.is_candidate));
+    candidate.map(|it| it.peer).ok_or_else(|| {
+        let name = &group.name;
+        format!("no writer is waiting for group {name}; run `smalti inspect` for its status")
     })
 }
 

@@ -147,6 +147,9 @@ pub(crate) struct Reason {
     pub(crate) code: &'static str,
     pub(crate) description: String,
     pub(crate) remedy: &'static str,
+    /// Whether the member could create the group if an operator allowed it.
+    #[serde(skip)]
+    pub(crate) is_candidate: bool,
 }
 
 impl From<&Unavailable> for Reason {
@@ -155,6 +158,7 @@ impl From<&Unavailable> for Reason {
             code: reason.code(),
             description: printable(&reason.to_string()),
             remedy: reason.remedy(),
+            is_candidate: matches!(reason, Unavailable::Forming(Some(_))),
         }
     }
 }

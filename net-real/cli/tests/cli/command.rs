@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use smalti::collections::Map;
+use smalti::collections::{CollectionConfig, Map};
 use smalti::discovery::{Config, Event, PeerAddr};
 use smalti::{Network, PeerId, SecretKey, StoreId};
 
@@ -128,7 +128,7 @@ fn an_inspection_prints_a_table_with_the_names_that_nodes_tell() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_inspection_says_for_whom_a_group_waits() {
     let known = Node::start(&["-n", "waiting", LISTEN[0], LISTEN[1]]);
-    // The first bootstrap peer decides who creates a group, and nobody has its address.
+    // One of two bootstrap peers is not a majority.
     let absent = SecretKey::from("absent").peer_id();
     let unreachable = PeerAddr::new(absent, ["127.0.0.1:9".parse().unwrap()]);
     let waits = Network::builder("waiting")
@@ -141,7 +141,10 @@ async fn an_inspection_says_for_whom_a_group_waits() {
     let orders = Map::<String, u64>::writer(&waits, StoreId::from("orders")).await;
     let _orders = orders.unwrap();
 
-    let expected = format!("forming: bootstrap peer {} does not answer", absent.short());
+    let expected = format!(
+        "no quorum of the bootstrap peers is reachable ({})",
+        absent.short()
+    );
     bounded(async {
         loop {
             let arguments = ["-n", "waiting", "-b", &known.line, LISTEN[0], LISTEN[1]];
@@ -157,6 +160,63 @@ async fn an_inspection_says_for_whom_a_group_waits() {
     })
     .await;
     waits.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_creates_deletes_and_restores_a_group() {
+    const OPERATOR: &str = "operator";
+    let node = Network::builder("lifecycle")
+        .no_auto_bootstrap()
+        .with_operators([SecretKey::from(OPERATOR).peer_id()])
+        .with_addresses(["127.0.0.1:0".parse().unwrap()]);
+    let node = node.build().await.unwrap();
+    let bootstrap = node.local().addr().to_string();
+    let operate = async |arguments: &[&str], code: i32, expected: &str| {
+        let output = tokio::process::Command::from(smalti(&["group"]))
+            .args(arguments)
+            .args([
+                "-n",
+                "lifecycle",
+                "-b",
+                &bootstrap,
+                "--yes",
+                LISTEN[0],
+                LISTEN[1],
+            ])
+            .env("SMALTI_OPERATOR_SECRET", OPERATOR)
+            .output();
+        let output = output.await.unwrap();
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert!(
+            output.status.code() == Some(code) && printed.contains(expected),
+            "{printed}"
+        );
+    };
+    let open = async || {
+        let config = CollectionConfig::default().join_only();
+        Map::<u8, u8>::writer_with_config(&node, "stock", config)
+            .await
+            .unwrap()
+    };
+    let scratch = Scratch::new("lifecycle");
+    std::fs::create_dir(&scratch.0).unwrap();
+    let file = scratch.0.join("stock.backup");
+    let file = file.to_str().unwrap();
+
+    let stock = open().await;
+    operate(&["create", "stock"], 0, "done").await;
+    stock.insert(1, 2).await.unwrap();
+    operate(&["create", "stock"], 1, "exists").await;
+    operate(&["backup", "stock", file], 0, "done").await;
+    operate(&["delete", "stock"], 0, "the group is deleted").await;
+    // Completes once the group has stopped.
+    stock.delete().await.unwrap();
+
+    let stock = open().await;
+    operate(&["restore", "stock", file], 0, "creates group stock").await;
+    bounded(async { stock.online().await.unwrap() }).await;
+    assert_eq!(stock.get(&1), Some(2));
+    node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
