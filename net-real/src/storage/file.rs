@@ -25,7 +25,7 @@ const PAGE_LEN: u64 = 4_096;
 /// text begins like it.
 const MAGIC: &[u8; 16] = b"\x89smalti store\r\n\x1a";
 /// Raised when what is stored changes so that this version cannot read what an earlier one has written, or the other way round.
-const FORMAT: u32 = 6;
+const FORMAT: u32 = 7;
 
 const CHECKSUM_LEN: usize = 8;
 const HEADER_LEN: usize = MAGIC.len() + 4 + CHECKSUM_LEN;
