@@ -437,8 +437,8 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         group: GroupId::named("fuzz"),
         nonce: [7; 32],
         creator: member,
-        voters: vec![member],
-        expected: 0,
+        epoch: 0,
+        created_at: WallTime::default(),
         parent: None,
     };
     vec![
@@ -460,7 +460,18 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
                 batches: vec![batch],
             },
         ),
-        ("founding", consensus::Message::Creation(Box::new(genesis))),
+        (
+            "genesis",
+            consensus::Message::Fetched {
+                first: Index(1),
+                entries: vec![Entry {
+                    term: Term(1),
+                    index: Index(1),
+                    payload: Payload::Genesis(Box::new(genesis)),
+                }],
+                commit: Index(1),
+            },
+        ),
         (
             "merge",
             consensus::Message::Merge(consensus::Merge::Summary {

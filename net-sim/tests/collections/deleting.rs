@@ -1,6 +1,6 @@
 //! Deleting a durable collection, and creating or restoring one whose disks are lost.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,6 +23,8 @@ const fn seconds(count: u64) -> Duration {
 struct Hosts {
     /// The hosts that open the map whenever they have no running handle.
     opening: Rc<RefCell<Vec<&'static str>>>,
+    /// The host that is deleting the map.
+    deleting: Rc<Cell<Option<&'static str>>>,
     open: Rc<RefCell<BTreeMap<&'static str, Opened>>>,
     /// The length of the map when each host first came online.
     first_len: Rc<RefCell<BTreeMap<&'static str, usize>>>,
@@ -57,6 +59,11 @@ impl Hosts {
         self.open_with(control, &OLD, 1).await;
     }
 
+    async fn delete(&self, control: &Control, name: &'static str) {
+        self.deleting.set(Some(name));
+        control.wait_until(|| self.deleting.get().is_none()).await;
+    }
+
     fn crash(&self, control: &Control, name: &str) {
         control.crash(name);
         self.open.borrow_mut().remove(name);
@@ -79,13 +86,17 @@ async fn host(network: Network, name: &'static str, hosts: Hosts) -> AppResult {
             hosts.first_len.borrow_mut().insert(name, map.len());
         }
         while !network.groups().joined().is_empty() {
+            if hosts.deleting.get() == Some(name) {
+                map.delete().await?;
+                hosts.deleting.take();
+            }
             sleep(TICK).await;
         }
     }
 }
 
 fn run<F: Future<Output = ()> + 'static>(script: fn(Control, Hosts) -> F) {
-    check(0..4, move |seed| {
+    check(4, move |seed| {
         let (hosts, disk) = (Hosts::default(), |it: smalti_core::NetworkBuilder| {
             it.with_data_dir("data")
         });
@@ -102,10 +113,10 @@ fn run<F: Future<Output = ()> + 'static>(script: fn(Control, Hosts) -> F) {
 
 #[test]
 fn a_deleted_collection_stops_everywhere_and_reopens_empty() {
-    run(async |control, hosts| {
+    run(|control: Control, hosts: Hosts| async move {
         hosts.fill(&control).await;
         let other = hosts.map("c");
-        hosts.map("b").delete().await.unwrap();
+        hosts.delete(&control, "b").await;
         control
             .wait_until(|| other.status().stopped == Some(Stopped::Deleted))
             .await;
@@ -122,10 +133,10 @@ fn a_deleted_collection_stops_everywhere_and_reopens_empty() {
 
 #[test]
 fn a_member_that_missed_the_deletion_does_not_revive_the_data() {
-    run(async |control, hosts| {
+    run(|control: Control, hosts: Hosts| async move {
         hosts.fill(&control).await;
         hosts.crash(&control, "c");
-        hosts.map("a").delete().await.unwrap();
+        hosts.delete(&control, "a").await;
         control.crash("seed");
         control.restart("seed");
         control.sleep(seconds(20)).await;
@@ -138,7 +149,7 @@ fn a_member_that_missed_the_deletion_does_not_revive_the_data() {
 
 #[test]
 fn a_collection_can_be_deleted_without_a_quorum_while_its_bootstrap_peer_restarts() {
-    run(async |control, hosts| {
+    run(|control: Control, hosts: Hosts| async move {
         hosts.fill(&control).await;
         ["b", "c", "seed"]
             .into_iter()
@@ -147,8 +158,7 @@ fn a_collection_can_be_deleted_without_a_quorum_while_its_bootstrap_peer_restart
             control.sleep(seconds(5)).await;
             control.restart("seed");
         };
-        let (deleted, ()) = futures_util::future::join(hosts.map("a").delete(), restart).await;
-        deleted.unwrap();
+        futures_util::future::join(hosts.delete(&control, "a"), restart).await;
         hosts.open_with(&control, &["a", "d", "e"], 0).await;
     });
 }
@@ -173,7 +183,7 @@ async fn lose_all_disks(control: &Control, hosts: &Hosts) {
 
 #[test]
 fn an_operator_creates_a_collection_whose_disks_are_lost() {
-    run(async |control, hosts| {
+    run(|control: Control, hosts: Hosts| async move {
         hosts.fill(&control).await;
         lose_all_disks(&control, &hosts).await;
         let groups = hosts.network("d").groups().clone();
@@ -184,7 +194,7 @@ fn an_operator_creates_a_collection_whose_disks_are_lost() {
 
 #[test]
 fn a_restore_creates_the_collection_and_no_member_sees_it_empty() {
-    run(async |control, hosts| {
+    run(|control: Control, hosts: Hosts| async move {
         hosts.fill(&control).await;
         let groups = hosts.network("a").groups().clone();
         let group = groups.joined()[0];

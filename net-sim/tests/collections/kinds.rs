@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
@@ -191,6 +192,10 @@ fn of_those_who_race_for_a_once_one_wins_and_all_learn_what_it_wrote() {
             let results = results.clone();
             async move {
                 let once = Once::<String>::online_writer(&network, ID).await?;
+                // The creator is online first, and would always win.
+                while once.status().voters.len() < HOSTS.len() {
+                    smalti_sim::sleep(Duration::from_millis(10)).await;
+                }
                 let result = once.write(name.to_owned()).await?;
                 let result = result.map(|_| ()).map_err(|winner| winner.output);
                 let value = once.await_value().await?;
@@ -202,7 +207,7 @@ fn of_those_who_race_for_a_once_one_wins_and_all_learn_what_it_wrote() {
                 assert_eq!(late.map_err(|winner| winner.output).err(), Some(value));
                 results.borrow_mut().push(result);
                 while results.borrow().len() < HOSTS.len() {
-                    once.strong().await?;
+                    smalti_sim::sleep(Duration::from_millis(10)).await;
                 }
                 Ok(())
             }
