@@ -8,7 +8,7 @@ use smalti_base::time::Instant;
 
 use super::{
     Access, Boot, CallId, Event, Expected, GroupMachine, Image, Input, Ledger, Member, Node,
-    Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, Seen, StopReason,
+    Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, Role, Seen, StopReason,
     StorageClass, Version, is_in_order,
 };
 
@@ -232,6 +232,15 @@ impl Harness {
             is_in_order(&status);
         } else {
             let (node, ledger) = self.parts(&status.me.peer);
+            // A follower applies the rest of its old log for a backup, and then replaces that
+            // state. Those effects belong to no generation.
+            let has_switched = node
+                .seen
+                .generation
+                .is_some_and(|it| Some(it) != status.generation);
+            if has_switched && status.role != Role::Leader {
+                node.seen.effects = machine.state().effects().len();
+            }
             ledger.meets(&status, &mut node.seen);
         }
     }
