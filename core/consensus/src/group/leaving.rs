@@ -53,7 +53,7 @@ impl Group {
     }
 
     /// Ends the start once the leader has cleared this member. If a node reported that it is ready
-    /// before it votes, an orchestrator could stop another voter and the group would lose its quorum.
+    /// before it votes, an orchestrator could stop another voter and break the quorum.
     pub(super) fn go_on_starting(&mut self, now: Instant) {
         if self.is_starting {
             let is_cleared = self.raft.intent() == Intent::Starting && self.raft.is_cleared();
@@ -154,7 +154,7 @@ impl Group {
                     .is_some_and(|it| it.pulse != Pulse::Silent)
         };
         let has_quorum = raft.configuration().is_quorum(is_present);
-        // A follower waits for its leader. Any other voter waits only if a successor can be elected.
+        // A follower waits for its leader. Other voters wait only if an election can succeed.
         let waits = match raft.leading() {
             None if self.has_leader() => true,
             None if !raft.is_voter() => false,

@@ -37,7 +37,7 @@ impl Raft {
         }
         let term = self.term;
         if self.quorum_missed_at().is_some_and(|at| now >= at) {
-            // Another member may lead by now, so requests would only wait (Ongaro 2014, section 6.2).
+            // Another member may lead by now, and requests would wait (Ongaro 2014, section 6.2).
             self.resign(ctx);
             self.follow(ctx, now, term, None);
         } else if self.is_disk_stuck(ctx, now) {
@@ -62,8 +62,8 @@ impl Raft {
         now.since(leading.durable.1) > 2 * self.config.election_timeout
     }
 
-    /// Returns when the leader steps down unless it receives further replies, or `None` if it is a
-    /// quorum by itself.
+    /// Returns when the leader steps down unless it receives further replies, or `None` if it
+    /// needs no other voter.
     pub(super) fn quorum_missed_at(&self) -> Option<Instant> {
         let leading = self.leading()?;
         let heard_at = self.configuration().reached_by_quorum(|voter| {
@@ -151,7 +151,7 @@ impl Raft {
         // A new leader does not know which configuration is committed (schedule H6).
         let own_term = self.has_committed_in_term()
             || mutant!(self.config, ConfigurationBeforeOwnTermCommitted);
-        // The old voters can still elect a leader by themselves until the joint entry has committed.
+        // The old voters alone can still elect a leader until the joint entry has committed.
         let previous = self.log.configured_at() <= self.commit
             || mutant!(self.config, TwoConfigurationsAtOnce);
         // The log must not grow during a leadership transfer.
@@ -179,8 +179,8 @@ impl Raft {
     }
 
     /// Returns whether all new voters and a majority of `target` have replied since the leader
-    /// chose that target. A joint entry cannot be withdrawn, so it would stop the group if it relied
-    /// on a member whose crash the leader has not detected yet.
+    /// chose that target. A joint entry cannot be withdrawn, so it would stop the group if it
+    /// relied on a member whose crash the leader has not detected yet.
     fn confirm_target(&mut self, target: Option<&BTreeSet<Member>>) -> bool {
         let (me, current) = (self.me, self.log.configuration().clone());
         let is_unchecked = mutant!(self.config, TargetUnconfirmed);

@@ -301,7 +301,7 @@ impl Raft {
     }
 
     /// Returns the configuration whose quorum decides. During a change, the old voters count too,
-    /// because they may not know of the change and could elect a leader by themselves.
+    /// because they may not know of the change and could elect another leader.
     pub(super) fn counted(&self, ignores_old_voters: bool) -> Arc<Configuration> {
         let configuration = self.configuration();
         if ignores_old_voters {

@@ -65,8 +65,8 @@ pub trait Hooks<S: Recorded> {
 /// Like a real network, the cluster ignores inputs and messages for a node that is down.
 ///
 /// The cluster stands in for the bootstrap quorum. It lets the [first
-/// candidate](Harness::is_first_candidate) create the group after 3 s, and confirms every generation
-/// immediately.
+/// candidate](Harness::is_first_candidate) create the group after 3 s, and confirms every
+/// generation immediately.
 ///
 /// # Panics
 /// Every method that runs a state machine panics if it detects a safety violation.
