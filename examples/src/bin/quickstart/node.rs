@@ -1,7 +1,5 @@
 //! Node configuration, and nodes that can be crashed.
 
-use std::time::Duration;
-
 use smalti::discovery::PeerAddr;
 use smalti::{Network, NetworkBuilder};
 use tokio::runtime::Runtime;
