@@ -9,6 +9,7 @@
 //! | [`check()`] | a simulation for many seeds, as one test |
 //! | `campaign` | scenarios over many seeds, as a program; with the feature `campaign` |
 //! | [`cluster`] | [`Simulation`]: whole nodes and applications on simulated hosts, for scenarios and users' own tests; up to some ten hosts |
+//! | [`Deployment`] | replicas of an application under a simulated orchestrator: updates, scaling, crash loops, DNS |
 //! | [`bare`] | [`bare::World`]: machines in an event loop of their own, without executor and sockets; millions of events per second, thousands of nodes |
 //! | [`disk`] | a disk that loses and tears what is not synced, fails, fills up and rots |
 //! | [`faults`] | the one vocabulary of what goes wrong, for both levels: plans, schedules, what becomes of each packet |
@@ -65,8 +66,8 @@ use std::fmt;
 
 pub use check::check;
 pub use cluster::{
-    AppResult, Cause, Control, Nat, OperationId, Report, SimulatedTime, Simulation,
-    SimulationError, WarmStart, sleep, takes_place, timeout,
+    AppResult, Cause, Control, Deployment, Nat, NotReady, OperationId, Orchestrator, Replica,
+    Report, SimulatedTime, Simulation, SimulationError, WarmStart, sleep, takes_place, timeout,
 };
 pub use coverage::{Coverage, reached};
 pub use seeds::{ParseSeedsError, Seeds};

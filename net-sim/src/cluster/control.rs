@@ -349,7 +349,7 @@ impl Control {
         self.0.lock().asked.push(fault);
     }
 
-    fn nodes(&self, names: impl HostNames) -> Vec<NodeIndex> {
+    pub(super) fn nodes(&self, names: impl HostNames) -> Vec<NodeIndex> {
         names
             .into_names()
             .iter()

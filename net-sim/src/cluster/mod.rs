@@ -32,6 +32,7 @@ mod agreement;
 mod alarm;
 mod control;
 mod current;
+mod deployment;
 mod effects;
 mod error;
 mod executors;
@@ -64,6 +65,7 @@ mod wire;
 
 pub use control::{Control, HostNames};
 pub(crate) use current::{CurrentRun, here};
+pub use deployment::{Deployment, NotReady, Orchestrator, Replica};
 pub use error::{Cause, SimulationError};
 pub use log::SimulatedTime;
 pub(crate) use log::{Fields, log_to_stderr};

@@ -13,6 +13,7 @@ use tracing::subscriber::NoSubscriber;
 use super::agreement::{Agreement, Difference};
 use super::control::Control;
 use super::current::CurrentRun;
+use super::deployment::Order;
 use super::effects::Effects;
 use super::error::{Cause, SimulationError};
 use super::executors::{Due, Executors, OwnExecutors, Stepped};
@@ -106,6 +107,8 @@ impl<'a> Running<'a> {
             hosts: host_states,
             names: BTreeMap::new(),
             asked: Vec::new(),
+            fleets: BTreeMap::new(),
+            orders: Vec::new(),
             recorded: Vec::new(),
             effects: Effects::default(),
             agreement: Agreement::default(),
@@ -118,8 +121,10 @@ impl<'a> Running<'a> {
             is_over: false,
         });
         let mut executors = executors(simulation, &run);
-        for node in (0..hosts).map(NodeIndex) {
-            if reduced.is_some_and(|reduced| reduced.absent.contains(&node)) {
+        for (node, host) in (0..).map(NodeIndex).zip(&simulation.hosts) {
+            if let Some(settings) = &host.deployment {
+                run.lock().add_replica(node, settings);
+            } else if reduced.is_some_and(|reduced| reduced.absent.contains(&node)) {
                 let mut state = run.lock();
                 let host = state.host_mut(node);
                 (host.fenced, host.awaited) = (true, false);
@@ -211,6 +216,10 @@ impl<'a> Running<'a> {
             self.next_fault = self.schedule.next();
         }
         self.run_script()?;
+        let orders = std::mem::take(&mut self.run.lock().orders);
+        for (node, order) in orders {
+            self.carry_out(node, order);
+        }
         let asked = std::mem::take(&mut self.run.lock().asked);
         if self.simulation.heeds_script {
             asked.iter().for_each(|fault| self.strike(fault));
@@ -388,6 +397,23 @@ impl<'a> Running<'a> {
                     router.forget();
                 }
             }
+        }
+    }
+
+    fn carry_out(&mut self, node: NodeIndex, order: Order) {
+        let name = &self.simulation.hosts[node.0 as usize].name;
+        let text = format!("orchestrator: {order:?} {name}");
+        tracing::info!("{text}");
+        Control(self.run.clone()).note(&text);
+        match order {
+            Order::Start => {
+                // A fault plan may have restarted the host without a process.
+                self.crash(node);
+                self.restart(node);
+            }
+            Order::Kill => self.crash(node),
+            Order::ChangeAddress => self.run.lock().places.relocate(node),
+            Order::WipeDisk => self.run.lock().wipe_disk(node),
         }
     }
 

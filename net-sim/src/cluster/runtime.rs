@@ -23,7 +23,7 @@ use super::nearby::{Nobody, SimNearby};
 use super::present::Present;
 use super::state::{Life, Run};
 use super::waiting::sleep;
-use super::{stores, transport};
+use super::{deployment, stores, transport};
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, digest};
 
@@ -185,14 +185,14 @@ impl Transport for SimRuntime {
         })
     }
 
-    /// Hosts are found by their names, and as [`Control::point`](super::Control::point) says.
+    /// Resolves the names of hosts and deployments, and those of [`Control::point`](super::Control::point).
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
-        let state = self.run.lock();
-        let found = state.named(host.name());
-        let address = found.map(|node| SocketAddr::new(state.places.address_of(node), host.port()));
-        drop(state);
-        let addresses = address.map(|address| vec![address]);
-        let result = addresses.ok_or_else(|| io::ErrorKind::NotFound.into());
+        let found = deployment::resolve(&mut self.run.lock(), self.life, host.name());
+        let with_port = |ip| SocketAddr::new(ip, host.port());
+        let result = match found.is_empty() {
+            true => Err(io::ErrorKind::NotFound.into()),
+            false => Ok(found.into_iter().map(with_port).collect()),
+        };
         Box::pin(std::future::ready(result))
     }
 

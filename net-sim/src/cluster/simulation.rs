@@ -15,6 +15,7 @@ use smalti_core::network::{Backend, Error as NetworkError};
 use smalti_core::{Network, NetworkBuilder};
 
 use super::control::Control;
+use super::deployment::Settings;
 use super::error::{Cause, SimulationError};
 use super::nat::{Nat, Router};
 use super::operations::OperationId;
@@ -48,6 +49,8 @@ pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
 pub(super) struct Host {
     pub(super) name: Arc<str>,
     pub(super) awaited: bool,
+    /// Set if the host belongs to a deployment.
+    pub(super) deployment: Option<Arc<Settings>>,
     pub(super) app: App,
 }
 
@@ -274,6 +277,7 @@ impl Simulation {
         self.hosts.push(Host {
             name: name.into(),
             awaited: true,
+            deployment: None,
             app,
         });
         self
@@ -480,9 +484,10 @@ impl Simulation {
     {
         let key = self.secret_key(name);
         let place = u32::try_from(self.hosts.len()).expect("there are fewer hosts than addresses");
-        let first = self.hosts.first().filter(|_| !self.are_near);
-        let bootstrap =
-            first.map(|first| PeerAddr::new(self.peer_id(&first.name), [socket_address(0)]));
+        let first = self.hosts.iter().find(|host| host.deployment.is_none());
+        let bootstrap = first
+            .filter(|_| !self.are_near)
+            .map(|first| PeerAddr::new(self.peer_id(&first.name), self.address(&first.name)));
         let network = self.network;
         let app = Rc::new(app);
         let configure = Rc::new(configure);
@@ -512,6 +517,7 @@ impl Simulation {
         self.hosts.push(Host {
             name: name.into(),
             awaited,
+            deployment: None,
             app,
         });
         self

@@ -9,6 +9,7 @@ use smalti_base::time::Instant;
 
 use super::agreement::Agreement;
 use super::alarm::Reading;
+use super::deployment::{Fleet, Order, ReplicaState};
 use super::effects::Effects;
 use super::nat::Router;
 use super::nearby::Shown;
@@ -45,6 +46,10 @@ pub(crate) struct RunState {
     pub(super) names: BTreeMap<String, NodeIndex>,
     /// Faults that the script has asked for and that have not struck yet.
     pub(super) asked: Vec<Fault>,
+    /// The deployments, by name.
+    pub(super) fleets: BTreeMap<Arc<str>, Fleet>,
+    /// The actions of the orchestrator that take effect before the next step.
+    pub(super) orders: Vec<(NodeIndex, Order)>,
     pub(super) recorded: Vec<FaultEvent>,
     pub(super) effects: Effects,
     /// What the members of groups hold.
@@ -77,6 +82,8 @@ pub(super) struct HostState {
     pub(super) life: u32,
     /// Nothing that this life does from now on takes effect.
     pub(super) fenced: bool,
+    /// Set if the host belongs to a deployment.
+    pub(super) replica: Option<ReplicaState>,
     pub(super) paused: bool,
     pub(super) waiting_for_resume: Vec<Waker>,
     pub(super) processor: Processor,
@@ -127,6 +134,7 @@ impl HostState {
             name,
             life: 0,
             fenced: false,
+            replica: None,
             paused: false,
             waiting_for_resume: Vec::new(),
             processor: Processor::default(),
@@ -221,6 +229,13 @@ impl RunState {
         of_host
             .branch(&format!("life {}", life.life))
             .seed(&format!("{label} {number}"))
+    }
+
+    /// Replaces the disk of a host that is down with an empty one.
+    pub(super) fn wipe_disk(&mut self, node: NodeIndex) {
+        let HostState { name, life, .. } = self.host(node);
+        let streams = self.streams.branch(&format!("disk {life} of {name}"));
+        self.host_mut(node).disk = HostDisk::new(SimDisk::with_pending_syncs(&streams));
     }
 
     pub(super) fn begin_life(&mut self, node: NodeIndex) -> Life {

@@ -1,0 +1,63 @@
+//! The DNS server of a run, and the caches of the replicas.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::NodeIndex;
+use crate::cluster::state::{Life, RunState};
+use crate::time::SimTime;
+
+/// The maximum time for which an empty answer is cached.
+const NEGATIVE_TTL: Duration = Duration::from_secs(5);
+
+/// A cached answer.
+pub(super) struct Answer {
+    expires: SimTime,
+    addresses: Vec<IpAddr>,
+}
+
+/// Resolves `name` for a host. Only replicas have a cache.
+pub(in crate::cluster) fn resolve(state: &mut RunState, life: Life, name: &str) -> Vec<IpAddr> {
+    let now = state.sim_time(life);
+    let replica = state.host(life.node).replica.as_ref();
+    let cached = replica.and_then(|replica| replica.process.dns_cache.get(name));
+    if let Some(answer) = cached.filter(|answer| now < answer.expires) {
+        return answer.addresses.clone();
+    }
+    let mut addresses = look_up(state, name);
+    if addresses.len() > 1 {
+        let [random, ..] = state.draw_seed(life, "DNS order");
+        let rotation = usize::from(random) % addresses.len();
+        addresses.rotate_left(rotation);
+        // Resolvers put the address of the local host first (RFC 6724, rule 9).
+        let own = state.places.address_of(life.node);
+        addresses.sort_by_key(|address| *address != own);
+    }
+    if let Some(replica) = &mut state.host_mut(life.node).replica {
+        let ttl = match addresses.is_empty() {
+            true => replica.settings.dns_cache.min(NEGATIVE_TTL),
+            false => replica.settings.dns_cache,
+        };
+        let answer = Answer {
+            expires: now + ttl,
+            addresses: addresses.clone(),
+        };
+        replica.process.dns_cache.insert(name.to_owned(), answer);
+    }
+    addresses
+}
+
+fn look_up(state: &RunState, name: &str) -> Vec<IpAddr> {
+    let named = state.named(name);
+    let is_listed = |node: &NodeIndex| match &state.host(*node).replica {
+        None => named == Some(*node),
+        Some(replica) => {
+            (named == Some(*node) || *replica.settings.name == *name)
+                && replica.is_published
+                && !(replica.settings.publishes_only_ready && state.not_ready(*node).is_some())
+        }
+    };
+    let hosts = (0..).map(NodeIndex).take(state.hosts.len());
+    let listed = hosts.filter(is_listed);
+    listed.map(|node| state.places.address_of(node)).collect()
+}

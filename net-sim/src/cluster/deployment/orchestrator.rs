@@ -1,0 +1,302 @@
+//! The operations that a script performs on a deployment.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Settings;
+use super::state::{Fleet, Order};
+use crate::NodeIndex;
+use crate::cluster::{Control, HostNames};
+
+/// Starts, stops and replaces the replicas of a [`Deployment`](super::Deployment).
+///
+/// [`Control::deployment`] returns it. The three updates wait for each new replica to become ready.
+/// All other operations return when they have started their replicas, so follow them with
+/// [`ready`](Self::ready). The faults of [`Control`], such as partitions, also apply to replicas.
+///
+/// # Panics
+/// An operation panics, which fails the run, if it names a host outside this deployment or requires
+/// more than [`max_hosts`](super::Deployment::max_hosts) hosts.
+#[derive(Clone)]
+pub struct Orchestrator {
+    control: Control,
+    settings: Arc<Settings>,
+}
+
+/// The error for replicas that were not ready within the
+/// [progress deadline](super::Deployment::progress_deadline).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NotReady {
+    /// The name of each such replica, and the result of its latest readiness probe.
+    pub replicas: Vec<(String, String)>,
+}
+
+impl fmt::Display for NotReady {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("replicas did not become ready")?;
+        let mut replicas = self.replicas.iter();
+        replicas.try_for_each(|(name, reason)| write!(f, "\n  {name}: {reason}"))
+    }
+}
+
+impl std::error::Error for NotReady {}
+
+impl Control {
+    /// Returns the orchestrator of the deployment `name`.
+    ///
+    /// # Panics
+    /// Panics if the simulation has no such deployment.
+    #[must_use]
+    pub fn deployment(&self, name: &str) -> Orchestrator {
+        let settings = self.0.lock().fleets.get(name).map(|it| it.settings.clone());
+        Orchestrator {
+            control: self.clone(),
+            settings: settings.unwrap_or_else(|| panic!("no deployment is named {name:?}")),
+        }
+    }
+}
+
+impl Orchestrator {
+    /// Returns the host names of the current replicas, including those that are down.
+    #[must_use]
+    pub fn replicas(&self) -> Vec<String> {
+        let (current, state) = (self.current(), self.control.0.lock());
+        let name = |node| state.host(node).name.to_string();
+        current.into_iter().map(name).collect()
+    }
+
+    /// Returns whether the replica is running and passed its latest readiness probe.
+    #[must_use]
+    pub fn is_ready(&self, replica: &str) -> bool {
+        self.are_ready(&self.nodes(replica))
+    }
+
+    /// Waits until all current replicas are ready.
+    ///
+    /// # Errors
+    /// Returns [`NotReady`] if the progress deadline expires.
+    pub async fn ready(&self) -> Result<(), NotReady> {
+        self.wait_for_ready(&self.current()).await
+    }
+
+    /// Restarts the replicas one at a time, from the last to the first, on the same hosts.
+    ///
+    /// # Errors
+    /// Returns [`NotReady`] and abandons the update if a restarted replica does not become ready.
+    pub async fn rolling_update(&self) -> Result<(), NotReady> {
+        self.with_fleet(|fleet| fleet.revision += 1);
+        for node in self.current().into_iter().rev() {
+            self.stop_nodes(&[node]).await;
+            self.start_nodes(&[node]);
+            self.wait_for_ready(&[node]).await?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the replicas one at a time, and stops each one when its replacement is ready.
+    ///
+    /// A replacement runs on a new host, so it has a new name and an empty disk.
+    ///
+    /// # Errors
+    /// Returns [`NotReady`] and abandons the update if a replacement does not become ready. The
+    /// replacement then counts as an additional replica.
+    pub async fn surge_update(&self) -> Result<(), NotReady> {
+        self.with_fleet(|fleet| fleet.revision += 1);
+        for node in self.current() {
+            self.replace(&[node]).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts a second set of replicas on new hosts, and stops the old set when the new is ready.
+    ///
+    /// # Errors
+    /// Returns [`NotReady`] if a new replica does not become ready. Both sets then remain replicas.
+    pub async fn blue_green_update(&self) -> Result<(), NotReady> {
+        self.with_fleet(|fleet| fleet.revision += 1);
+        self.replace(&self.current()).await
+    }
+
+    /// Starts additional replicas or stops the last ones, all simultaneously.
+    ///
+    /// A stopped replica retains its name and disk, and is the first to return when scaling up.
+    pub async fn scale_to(&self, count: usize) {
+        let removed = self.with_fleet(|fleet| {
+            let removed = fleet.current.split_off(count.min(fleet.current.len()));
+            fleet.freed.extend(removed.iter().rev());
+            removed
+        });
+        self.stop_nodes(&removed).await;
+        while self.current().len() < count {
+            self.add(|fleet| fleet.freed.pop().or_else(|| fleet.unused.pop_front()));
+        }
+    }
+
+    /// Stops the replicas simultaneously, and starts them again after `downtime`.
+    pub async fn evict(&self, replicas: impl HostNames, downtime: Duration) {
+        let nodes = self.nodes(replicas);
+        self.stop_nodes(&nodes).await;
+        self.control.sleep(downtime).await;
+        self.start_nodes(&nodes);
+    }
+
+    /// Stops all replicas simultaneously, and starts them again after `downtime`.
+    pub async fn full_restart(&self, downtime: Duration) {
+        self.evict(self.replicas(), downtime).await;
+    }
+
+    /// Kills a replica `crashes` times. It is down for `downtime` and runs for `uptime` in between.
+    pub async fn crash_loop(
+        &self,
+        replica: &str,
+        crashes: u32,
+        downtime: Duration,
+        uptime: Duration,
+    ) {
+        for crash in 0..crashes {
+            if crash > 0 {
+                self.control.sleep(uptime).await;
+            }
+            self.kill(replica);
+            self.control.sleep(downtime).await;
+            self.start(replica);
+        }
+    }
+
+    /// Kills the replicas, and starts them with empty disks after `downtime`.
+    ///
+    /// This simulates the loss of their machines, so they also get new addresses.
+    pub async fn lose_disks(&self, replicas: impl HostNames, downtime: Duration) {
+        let nodes = self.nodes(replicas);
+        for &node in &nodes {
+            let mut state = self.control.0.lock();
+            state.remove_replica(node);
+            state.orders.push((node, Order::WipeDisk));
+        }
+        self.control.sleep(downtime).await;
+        self.start_nodes(&nodes);
+    }
+
+    /// Starts the replicas that are not running.
+    pub fn start(&self, replicas: impl HostNames) {
+        self.start_nodes(&self.nodes(replicas));
+    }
+
+    /// Sends SIGTERM to the replicas and waits until they exit, or kills them after the grace period.
+    ///
+    /// Each replica loses its DNS record and its address when it exits.
+    pub async fn stop(&self, replicas: impl HostNames) {
+        self.stop_nodes(&self.nodes(replicas)).await;
+    }
+
+    /// Kills the replicas, which lose all data that they have not synced to disk.
+    ///
+    /// Like a crashed container, a killed replica retains its DNS record and its address.
+    pub fn kill(&self, replicas: impl HostNames) {
+        for node in self.nodes(replicas) {
+            self.control.0.lock().kill_replica(node);
+        }
+    }
+
+    fn start_nodes(&self, nodes: &[NodeIndex]) {
+        let mut state = self.control.0.lock();
+        nodes.iter().for_each(|node| state.start_replica(*node));
+    }
+
+    async fn stop_nodes(&self, nodes: &[NodeIndex]) {
+        for &node in nodes {
+            let sigterm = {
+                let mut state = self.control.0.lock();
+                let process = &mut state.replica_mut(node).process;
+                process.is_terminating = true;
+                process.sigterm.clone()
+            };
+            sigterm.notify_waiters();
+        }
+        let deadline = self.control.elapsed() + self.settings.grace_period;
+        let mut running = nodes.to_vec();
+        let have_exited = || {
+            let is_late = self.control.elapsed() >= deadline;
+            let mut state = self.control.0.lock();
+            running.retain(|&node| {
+                let has_exited = is_late || !state.replica(node).is_scheduled;
+                if has_exited {
+                    state.remove_replica(node);
+                }
+                !has_exited
+            });
+            running.is_empty()
+        };
+        self.control.wait_until(have_exited).await;
+    }
+
+    /// Starts one new replica for each of `old`, and stops `old` when the new ones are ready.
+    async fn replace(&self, old: &[NodeIndex]) -> Result<(), NotReady> {
+        let unused = |fleet: &mut Fleet| fleet.unused.pop_front();
+        let new: Vec<_> = old.iter().map(|_| self.add(unused)).collect();
+        self.wait_for_ready(&new).await?;
+        self.with_fleet(|fleet| fleet.current.retain(|node| !old.contains(node)));
+        self.stop_nodes(old).await;
+        Ok(())
+    }
+
+    /// Starts an additional replica on the host that `take` returns.
+    fn add(&self, take: impl FnOnce(&mut Fleet) -> Option<NodeIndex>) -> NodeIndex {
+        let Some(node) = self.with_fleet(take) else {
+            let Settings {
+                name, max_hosts, ..
+            } = &*self.settings;
+            panic!("deployment {name} has used its {max_hosts} hosts; raise Deployment::max_hosts");
+        };
+        self.with_fleet(|fleet| fleet.current.push(node));
+        self.start_nodes(&[node]);
+        node
+    }
+
+    fn are_ready(&self, nodes: &[NodeIndex]) -> bool {
+        let state = self.control.0.lock();
+        nodes.iter().all(|node| state.not_ready(*node).is_none())
+    }
+
+    async fn wait_for_ready(&self, nodes: &[NodeIndex]) -> Result<(), NotReady> {
+        let deadline = self.control.elapsed() + self.settings.progress_deadline;
+        let is_over = || self.are_ready(nodes) || self.control.elapsed() >= deadline;
+        self.control.wait_until(is_over).await;
+        let state = self.control.0.lock();
+        let failure = |node: &NodeIndex| {
+            let reason = state.not_ready(*node)?.to_owned();
+            Some((state.host(*node).name.to_string(), reason))
+        };
+        let replicas: Vec<_> = nodes.iter().filter_map(failure).collect();
+        match replicas.is_empty() {
+            true => Ok(()),
+            false => Err(NotReady { replicas }),
+        }
+    }
+
+    fn current(&self) -> Vec<NodeIndex> {
+        self.with_fleet(|fleet| fleet.current.clone())
+    }
+
+    fn with_fleet<T>(&self, access: impl FnOnce(&mut Fleet) -> T) -> T {
+        let mut state = self.control.0.lock();
+        let fleet = state.fleets.get_mut(&self.settings.name);
+        access(fleet.expect("an orchestrator has a deployment"))
+    }
+
+    fn nodes(&self, names: impl HostNames) -> Vec<NodeIndex> {
+        let nodes = self.control.nodes(names);
+        for &node in &nodes {
+            let state = self.control.0.lock();
+            let (host, name) = (state.host(node), &self.settings.name);
+            let is_own = |it: &super::ReplicaState| it.settings.name == *name;
+            assert!(
+                host.replica.as_ref().is_some_and(is_own),
+                "host {} does not belong to deployment {name}",
+                host.name
+            );
+        }
+        nodes
+    }
+}

@@ -1,0 +1,148 @@
+//! The process of a replica.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use smalti_base::id::NetworkId;
+use smalti_core::discovery::BootstrapPeer;
+use smalti_core::network::Backend;
+use smalti_core::{Network, NetworkBuilder};
+
+use super::Deployment;
+use super::state::Process;
+use crate::NodeIndex;
+use crate::cluster::state::Run;
+use crate::cluster::{AppResult, CurrentRun, PORT, sleep};
+use crate::rng::between;
+
+/// Bootstrap peers that are listed without a node id require a network secret.
+const NETWORK_SECRET: &str = "the secret of all simulated deployments";
+
+/// The environment of one process of a [`Deployment`]: its name, its revision and its signals.
+#[derive(Clone)]
+pub struct Replica {
+    run: Run,
+    node: NodeIndex,
+    name: Arc<str>,
+    revision: u32,
+}
+
+impl Replica {
+    /// Returns the name of the host, such as `shop-0`.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the number of updates that had begun when this process started.
+    ///
+    /// Use it to select the version of the application.
+    #[must_use]
+    pub const fn revision(&self) -> u32 {
+        self.revision
+    }
+
+    /// Waits until the process receives SIGTERM.
+    ///
+    /// The application should then call [`Network::shutdown`] and return. Otherwise the process is
+    /// killed after the [grace period](Deployment::grace_period).
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, and returns immediately if the signal has already arrived.
+    pub async fn terminated(&self) {
+        let sigterm = self.with_process(|process| process.sigterm.clone());
+        let notified = pin!(sigterm.notified());
+        if !self.with_process(|process| process.is_terminating) {
+            notified.await;
+        }
+    }
+
+    /// Opens or closes the readiness gate of the application. The gate is initially open.
+    ///
+    /// The readiness probe succeeds if the gate is open and the node is ready.
+    pub fn set_ready(&self, is_ready: bool) {
+        self.with_process(|process| process.is_gate_open = is_ready);
+    }
+
+    fn with_process<T>(&self, access: impl FnOnce(&mut Process) -> T) -> T {
+        access(&mut self.run.lock().replica_mut(self.node).process)
+    }
+
+    async fn probe(&self, network: &Network, period: Duration) -> Infallible {
+        loop {
+            sleep(period).await;
+            let not_ready = network.metrics().read().not_ready();
+            self.with_process(|process| {
+                let gate = || "the application has closed its readiness gate".to_owned();
+                let not_ready = not_ready.or_else(|| (!process.is_gate_open).then(gate));
+                process.probe = not_ready.map_or(Ok(()), Err);
+            });
+        }
+    }
+}
+
+impl fmt::Debug for Replica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replica")
+            .field("name", &self.name)
+            .field("revision", &self.revision)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Runs one process of `deployment` on the host `node`.
+pub(super) async fn run(
+    deployment: Rc<Deployment>,
+    network: NetworkId,
+    node: NodeIndex,
+    runtime: Arc<dyn Backend>,
+) -> AppResult {
+    let run = CurrentRun::get().expect("hosts run within a run");
+    let (replica, delay) = {
+        let mut state = run.lock();
+        let (name, life) = (state.host(node).name.clone(), state.host(node).life);
+        let rng = &mut state.streams.stream(&format!("start {life} of {name}"));
+        let delay = between(rng, Duration::ZERO, deployment.settings.start_delay);
+        let replica = state.replica_mut(node);
+        // A fault plan also restarts hosts that have no process.
+        if !replica.is_scheduled {
+            return Ok(());
+        }
+        replica.process = Process {
+            is_terminating: replica.process.is_terminating,
+            ..Process::default()
+        };
+        let replica = Replica {
+            run: run.clone(),
+            node,
+            name,
+            revision: replica.revision,
+        };
+        (replica, delay)
+    };
+    sleep(delay).await;
+
+    let mut builder = NetworkBuilder::new(network)
+        .with_addresses([SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT))])
+        .with_network_secret(NETWORK_SECRET);
+    for name in &deployment.bootstrap {
+        builder = builder.with_bootstrap(format!("{name}:{PORT}").parse::<BootstrapPeer>()?);
+    }
+    if deployment.has_disks {
+        builder = builder.with_data_dir("data");
+    }
+    let builder = (deployment.configure)(builder, &replica);
+    let network = builder.build_on(runtime).await?;
+    smalti_core::select! {
+        result = (deployment.app)(network.clone(), replica.clone()) => result?,
+        never = replica.probe(&network, deployment.settings.probe_period) => match never {},
+    }
+    run.lock().kill_replica(node);
+    // Dropping the node would notify its peers, which a process that has exited cannot do.
+    std::future::pending().await
+}

@@ -1,0 +1,228 @@
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use smalti_base::id::PeerId;
+
+use super::{Deployment, Orchestrator, resolve};
+use crate::cluster::state::Life;
+use crate::{Control, Simulation, sleep};
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+/// A process that has started.
+#[derive(Clone, Debug)]
+struct Start {
+    name: String,
+    revision: u32,
+    id: PeerId,
+    address: SocketAddr,
+}
+
+#[derive(Clone, Default)]
+struct Log {
+    starts: Rc<RefCell<Vec<Start>>>,
+    events: Rc<RefCell<Vec<String>>>,
+}
+
+impl Log {
+    fn of(&self, name: &str) -> Vec<Start> {
+        let starts = self.starts.borrow();
+        starts
+            .iter()
+            .filter(|it| it.name == name)
+            .cloned()
+            .collect()
+    }
+}
+
+/// Runs `script` once the deployment is ready. Each process requires 2 s to become ready.
+fn run<F: Future<Output = ()> + 'static>(
+    adjust: impl Fn(Deployment) -> Deployment,
+    script: impl Fn(Orchestrator, Control, Log) -> F + Copy + 'static,
+) -> Log {
+    let log = Log::default();
+    let written = log.clone();
+    let deployment = Deployment::new("shop", move |network, replica| {
+        let log = written.clone();
+        async move {
+            let name = replica.name();
+            log.starts.borrow_mut().push(Start {
+                name: name.to_owned(),
+                revision: replica.revision(),
+                id: network.local().id(),
+                address: network.local().addresses()[0],
+            });
+            replica.set_ready(false);
+            sleep(seconds(2)).await;
+            replica.set_ready(true);
+            log.events.borrow_mut().push(format!("+{name}"));
+            replica.terminated().await;
+            log.events.borrow_mut().push(format!("-{name}"));
+            Ok(())
+        }
+    });
+    let read = log.clone();
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.deployment(adjust(deployment.replicas(2)));
+    let simulation = simulation.script(move |control| {
+        let log = read.clone();
+        async move {
+            let shop = control.deployment("shop");
+            shop.ready().await.unwrap();
+            log.events.borrow_mut().clear();
+            script(shop, control, log).await;
+        }
+    });
+    simulation.run().unwrap();
+    log
+}
+
+/// Returns the number of addresses that `shop-0` gets for `name`.
+fn addresses(control: &Control, name: &str) -> usize {
+    let node = control.nodes("shop-0")[0];
+    let mut state = control.0.lock();
+    let life = state.host(node).life;
+    resolve(&mut state, Life { node, life }, name).len()
+}
+
+#[test]
+fn a_rolling_update_waits_for_each_replica_and_changes_keys_and_addresses() {
+    let log = run(
+        |it| it,
+        |shop, _, _| async move { shop.rolling_update().await.unwrap() },
+    );
+    let events = ["-shop-1", "+shop-1", "-shop-0", "+shop-0"];
+    assert_eq!(*log.events.borrow(), events);
+    let [old, new] = &log.of("shop-0")[..] else {
+        panic!("shop-0 must start twice");
+    };
+    assert_eq!((old.revision, new.revision), (0, 1));
+    assert_ne!(old.id, new.id);
+    assert_ne!(old.address, new.address);
+}
+
+#[test]
+fn a_surge_update_stops_a_replica_after_its_replacement_is_ready() {
+    let log = run(
+        |it| it,
+        |shop, _, _| async move {
+            shop.surge_update().await.unwrap();
+            assert_eq!(shop.replicas(), ["shop-2", "shop-3"]);
+        },
+    );
+    let events = ["+shop-2", "-shop-0", "+shop-3", "-shop-1"];
+    assert_eq!(*log.events.borrow(), events);
+}
+
+#[test]
+fn a_blue_green_update_uses_new_hosts_and_scaling_reuses_freed_ones() {
+    let log = run(
+        |it| it,
+        |shop, _, _| async move {
+            shop.scale_to(1).await;
+            shop.blue_green_update().await.unwrap();
+            shop.scale_to(3).await;
+            assert_eq!(shop.replicas(), ["shop-2", "shop-1", "shop-3"]);
+        },
+    );
+    assert_eq!(*log.events.borrow(), ["-shop-1", "+shop-2", "-shop-0"]);
+}
+
+#[test]
+fn a_disk_retains_the_key_until_it_is_lost() {
+    let log = run(
+        |it| it.with_disks().with_fixed_addresses(),
+        |shop, _, _| async move {
+            shop.full_restart(seconds(1)).await;
+            shop.ready().await.unwrap();
+            shop.lose_disks("shop-0", seconds(1)).await;
+            shop.ready().await.unwrap();
+        },
+    );
+    let [first, restarted, wiped] = &log.of("shop-0")[..] else {
+        panic!("shop-0 must start three times");
+    };
+    assert_eq!(first.id, restarted.id);
+    assert_ne!(first.id, wiped.id);
+    assert_eq!(first.address, wiped.address);
+}
+
+#[test]
+fn a_crash_loop_sends_no_sigterm_and_retains_the_address() {
+    let log = run(
+        |it| it,
+        |shop, _, _| async move {
+            shop.crash_loop("shop-1", 3, seconds(1), seconds(1)).await;
+            assert!(!shop.is_ready("shop-1"));
+            shop.ready().await.unwrap();
+        },
+    );
+    assert_eq!(*log.events.borrow(), ["+shop-1"]);
+    let starts = log.of("shop-1");
+    let ids: BTreeSet<_> = starts.iter().map(|it| it.id).collect();
+    let addresses: BTreeSet<_> = starts.iter().map(|it| it.address).collect();
+    assert_eq!((ids.len(), addresses.len()), (4, 1));
+}
+
+#[test]
+fn a_process_that_ignores_sigterm_is_killed_after_the_grace_period() {
+    let stubborn = Deployment::new("shop", |_, _| std::future::pending());
+    let simulation = Simulation::new(1).deployment(stubborn.replicas(1).grace_period(seconds(7)));
+    let simulation = simulation.script(|control| async move {
+        control.deployment("shop").stop("shop-0").await;
+        assert_eq!(control.elapsed().as_secs(), 7);
+        control.sleep(seconds(1)).await;
+        assert!(!control.is_up("shop-0"));
+    });
+    simulation.run_twice().unwrap();
+}
+
+#[test]
+fn dns_answers_are_cached() {
+    run(
+        |it| it.bootstrap("shop-0"),
+        |shop, control, _| async move {
+            assert_eq!(addresses(&control, "shop"), 2);
+            assert_eq!(addresses(&control, "shop-2"), 0);
+            shop.scale_to(3).await;
+            assert_eq!(addresses(&control, "shop-2"), 0);
+            control.sleep(seconds(29)).await;
+            assert_eq!(addresses(&control, "shop-2"), 1);
+            assert_eq!(addresses(&control, "shop"), 2);
+            control.sleep(seconds(1)).await;
+            assert_eq!(addresses(&control, "shop"), 3);
+        },
+    );
+}
+
+#[test]
+fn dns_can_hide_replicas_that_are_not_ready() {
+    run(
+        |it| it.publish_only_ready().dns_cache(Duration::ZERO),
+        |shop, control, _| async move {
+            shop.scale_to(3).await;
+            control.sleep(seconds(1)).await;
+            assert_eq!(addresses(&control, "shop"), 2);
+            shop.ready().await.unwrap();
+            assert_eq!(addresses(&control, "shop"), 3);
+        },
+    );
+}
+
+#[test]
+fn the_error_names_the_replica_that_is_not_ready() {
+    run(
+        |it| it.progress_deadline(seconds(5)),
+        |shop, _, _| async move {
+            shop.kill("shop-1");
+            let error = shop.ready().await.unwrap_err().to_string();
+            let expected = "replicas did not become ready\n  shop-1: the process is not running";
+            assert_eq!(error, expected);
+        },
+    );
+}
