@@ -5,6 +5,7 @@
 
 pub mod cluster;
 pub mod collections;
+pub mod deployments;
 pub mod groups;
 pub mod mutants;
 pub mod overlay;
@@ -37,4 +38,5 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &groups::PowerCut,
     &versions::Rolling,
     &overlay::Steady,
+    &deployments::Deployments,
 ];

@@ -1,0 +1,346 @@
+//! The operations, each with the loss and the outage that the design permits.
+
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use smalti_sim::rng::{below, between, chance};
+
+use super::cluster::{Cluster, Limit, Limits, Measurement};
+use super::operator::Remedy;
+use super::setup::{Layout, SEEDS, START_DELAY, pick};
+
+/// The maximum outage of a planned operation.
+const PLANNED: Duration = Duration::from_secs(1);
+/// The maximum outage after a minority has crashed. It allows for a second round of the election.
+const FAILOVER: Duration = Duration::from_secs(2);
+/// The maximum time until a group accepts writes after its voters have started.
+const RESTART: Duration = Duration::from_secs(3);
+/// The maximum duration of a recovery, whether automatic or forced.
+const RECOVERY: Duration = Duration::from_secs(10);
+/// The time after which the registration of an in-memory group expires.
+const EXPIRY: Duration = Duration::from_secs(60);
+
+/// An operation on a deployment. The durations are downtimes unless they have another name.
+#[derive(Clone, Debug)]
+pub enum Operation {
+    /// Starts all replicas for the first time.
+    FirstStart,
+    /// Starts one replica, and then three more that cannot reach it for a while.
+    PartitionedStart,
+    /// Only writes for this long.
+    Idle(Duration),
+    /// Restarts one replica at a time.
+    RollingUpdate,
+    /// Replaces one replica at a time, starting with the new one.
+    SurgeUpdate,
+    /// Replaces all replicas at once, starting with the new ones.
+    BlueGreenUpdate,
+    /// Scales to at least three replicas.
+    Scale(usize),
+    /// Stops some replicas with SIGTERM and starts them again.
+    Evict(Vec<String>, Duration),
+    /// Kills replicas and starts them again.
+    Crash(Vec<String>, Duration),
+    /// Kills one replica repeatedly.
+    CrashLoop {
+        /// The host name.
+        replica: String,
+        /// The number of crashes.
+        crashes: u32,
+        /// The time between a crash and the next start.
+        downtime: Duration,
+        /// The time between a start and the next crash.
+        uptime: Duration,
+    },
+    /// Kills replicas and starts them with empty disks.
+    LoseDisks(Vec<String>, Duration),
+    /// Stops all replicas with SIGTERM and starts them again.
+    FullRestart(Duration),
+    /// Scales to one replica with SIGTERM.
+    ScaleToOne,
+    /// Kills the first replica, has all others call `leave()` on the durable groups in turn, and
+    /// then restarts every replica.
+    LeaveWhileOneIsDown,
+    /// Replaces the machine of one dedicated bootstrap peer.
+    ReplaceSeed(usize, Duration),
+}
+
+impl Operation {
+    /// Picks an operation that applies to the current state of `cluster`.
+    pub(super) fn random(rng: &mut ChaCha8Rng, cluster: &Cluster) -> Self {
+        let (setup, replicas) = (cluster.setup(), cluster.shop.replicas());
+        if replicas.len() == 1 {
+            return Self::Scale(pick(rng, &[3, 3, 5, 7]));
+        }
+        let lists_replicas = matches!(setup.layout, Layout::List | Layout::FirstReplica);
+        let has_durable = !cluster.groups(true).is_empty();
+        loop {
+            let longest = Duration::from_secs(pick(rng, &[1, 4, 12]));
+            let downtime = between(rng, Duration::ZERO, longest);
+            let mut victims = |count| {
+                let mut victims = replicas.clone();
+                while victims.len() > count {
+                    victims.remove(below(rng, victims.len() as u64) as usize);
+                }
+                victims
+            };
+            let (one, two, majority) = (victims(1), victims(2), victims(replicas.len() / 2 + 1));
+            // Without a wait, a group may split if all bootstrap peers lose their state (R1).
+            let is_listed = |host: &String| majority.contains(host);
+            let risks_split =
+                lists_replicas && setup.skips_wait && replicas[..3].iter().all(is_listed);
+            return match below(rng, 24) {
+                0..=2 => Self::RollingUpdate,
+                3 | 4 if !lists_replicas => Self::SurgeUpdate,
+                5 | 6 if !lists_replicas => Self::BlueGreenUpdate,
+                7..=9 => Self::Scale(pick(rng, &[3, 3, 4, 5, 5, 7])),
+                10 => Self::Evict(one, downtime),
+                11 => Self::Evict(two, downtime),
+                12 => Self::Crash(one, downtime),
+                13 if !risks_split => Self::Crash(majority, downtime),
+                14 => Self::Crash(replicas, downtime),
+                15 | 16 => Self::CrashLoop {
+                    replica: one[0].clone(),
+                    crashes: 2 + below(rng, 3) as u32,
+                    downtime: downtime / 2,
+                    uptime: between(rng, Duration::ZERO, Duration::from_secs(7)),
+                },
+                17 => Self::LoseDisks(one, downtime),
+                18 if !risks_split && chance(rng, 600_000) => Self::LoseDisks(majority, downtime),
+                18 => Self::LoseDisks(replicas, downtime),
+                19 | 20 => Self::FullRestart(downtime),
+                21 if chance(rng, 500_000) => Self::ScaleToOne,
+                21 if has_durable && replicas.len() == 3 => Self::LeaveWhileOneIsDown,
+                22 | 23 if setup.seeds() > 0 => {
+                    Self::ReplaceSeed(below(rng, setup.seeds() as u64) as usize, downtime)
+                }
+                _ => continue,
+            };
+        }
+    }
+}
+
+impl Cluster {
+    /// Performs `operation` and [checks](Self::check) its limits.
+    ///
+    /// # Errors
+    /// Fails if the operation does not complete or exceeds a limit.
+    pub async fn perform(&self, operation: &Operation) -> Result<Vec<Measurement>, String> {
+        let (shop, setup) = (&self.shop, self.setup());
+        let (planned, failover) = (self.limit(PLANNED), self.limit(FAILOVER));
+        let stuck = |error| format!("{error}{}", self.describe());
+        let limits = match operation {
+            Operation::FirstStart => {
+                shop.scale_to(setup.replicas).await;
+                self.limit(START_DELAY + RESTART + setup.bootstrap_wait())
+                    .into()
+            }
+            Operation::PartitionedStart => self.partitioned_start().await?,
+            Operation::Idle(duration) => {
+                self.sleep(*duration).await;
+                planned.into()
+            }
+            Operation::RollingUpdate => {
+                shop.rolling_update().await.map_err(stuck)?;
+                planned.into()
+            }
+            Operation::SurgeUpdate => {
+                shop.surge_update().await.map_err(stuck)?;
+                planned.into()
+            }
+            Operation::BlueGreenUpdate => {
+                shop.blue_green_update().await.map_err(stuck)?;
+                planned.into()
+            }
+            Operation::Scale(count) => {
+                shop.scale_to(*count).await;
+                planned.into()
+            }
+            Operation::Evict(victims, downtime) => {
+                let needs_them = shop.replicas().len() - victims.len() < 2;
+                shop.evict(&victims[..], *downtime).await;
+                let durable = match needs_them {
+                    true => self.limit(START_DELAY + RESTART + setup.dns_cache),
+                    false => planned,
+                };
+                Limits {
+                    memory: planned,
+                    durable,
+                }
+            }
+            Operation::Crash(victims, downtime) => self.crash(victims, *downtime, false).await,
+            Operation::LoseDisks(victims, downtime) => self.crash(victims, *downtime, true).await,
+            Operation::CrashLoop {
+                replica,
+                crashes,
+                downtime,
+                uptime,
+            } => {
+                shop.crash_loop(replica, *crashes, *downtime, *uptime).await;
+                failover.into()
+            }
+            Operation::FullRestart(downtime) => {
+                shop.full_restart(*downtime).await;
+                for group in self.groups(false) {
+                    self.permit_loss(group, &shop.replicas());
+                }
+                Limits {
+                    memory: self.limit(self.recreation(setup.has_disks) + setup.dns_cache),
+                    durable: self.limit(START_DELAY + RESTART + setup.dns_cache),
+                }
+            }
+            Operation::ScaleToOne => {
+                shop.scale_to(1).await;
+                Limits {
+                    memory: planned,
+                    durable: self.with_operator(Remedy::Recover),
+                }
+            }
+            Operation::LeaveWhileOneIsDown => self.leave_while_one_is_down().await?,
+            Operation::ReplaceSeed(ordinal, downtime) => {
+                let seeds = self.control.deployment(SEEDS);
+                seeds
+                    .lose_disks(format!("{SEEDS}-{ordinal}"), *downtime)
+                    .await;
+                planned.into()
+            }
+        };
+        self.check(limits).await
+    }
+
+    fn with_operator(&self, remedy: Remedy) -> Limit {
+        Limit {
+            remedy: Some(remedy),
+            // The group may instead recover automatically while the operator waits.
+            ..self.limit(RECOVERY.max(self.setup().patience))
+        }
+    }
+
+    /// Returns how long it may take to create a group again after all its members have failed.
+    fn recreation(&self, keys_survive: bool) -> Duration {
+        let setup = self.setup();
+        let expiry = match setup.has_names || keys_survive {
+            true => Duration::ZERO,
+            false => EXPIRY,
+        };
+        START_DELAY + RECOVERY + expiry.max(setup.bootstrap_wait())
+    }
+
+    async fn crash(&self, victims: &[String], downtime: Duration, loses_disks: bool) -> Limits {
+        let (setup, failover) = (self.setup(), self.limit(FAILOVER));
+        let are_all = victims.len() == self.shop.replicas().len();
+        // If all replicas are ready, any one of them may crash.
+        let loses_quorum = |is_durable| {
+            let groups = self.groups(is_durable);
+            victims.len() > 1 && groups.iter().any(|it| self.may_lose_quorum(*it, victims))
+        };
+        let (stops_memory, stops_durable) = (loses_quorum(false), loses_quorum(true));
+        for (is_durable, is_lost) in [(false, stops_memory), (true, stops_durable && loses_disks)] {
+            for group in self.groups(is_durable).into_iter().filter(|_| is_lost) {
+                self.permit_loss(group, victims);
+            }
+        }
+        let dns = match loses_disks {
+            true => {
+                self.shop.lose_disks(victims, downtime).await;
+                setup.dns_cache
+            }
+            false => {
+                self.shop.kill(victims);
+                self.sleep(downtime).await;
+                self.shop.start(victims);
+                Duration::ZERO
+            }
+        };
+        let keys_survive = setup.has_disks && !loses_disks;
+        let memory = match stops_memory {
+            false => failover,
+            true if are_all => self.limit(self.recreation(keys_survive) + dns),
+            true if setup.has_names || keys_survive => self.limit(START_DELAY + RECOVERY + dns),
+            true => self.with_operator(Remedy::Recover),
+        };
+        let durable = match stops_durable {
+            false => failover,
+            true if !loses_disks => self.limit(START_DELAY + RESTART),
+            // The group is created automatically if no bootstrap peer remembers it.
+            true if are_all => Limit {
+                outage: self.recreation(false) + dns + setup.patience,
+                ..self.with_operator(Remedy::Create)
+            },
+            true => self.with_operator(Remedy::Recover),
+        };
+        Limits { memory, durable }
+    }
+
+    /// Returns whether `victims` include half of the voters of `group`, as any replica sees them.
+    fn may_lose_quorum(&self, group: usize, victims: &[String]) -> bool {
+        let id = |host| self.board.get().processes[host].network.local().id();
+        let ids: Vec<_> = victims.iter().map(id).collect();
+        self.statuses(group).iter().any(|(_, status)| {
+            let lost = status.voters.iter().filter(|voter| ids.contains(voter));
+            lost.count() * 2 >= status.voters.len()
+        })
+    }
+
+    /// Both sides create the groups. The writes of the first replica must survive, because its
+    /// generation is older.
+    async fn partitioned_start(&self) -> Result<Limits, String> {
+        let creation = START_DELAY + RESTART + self.setup().bootstrap_wait();
+        self.shop.scale_to(1).await;
+        self.check(self.limit(creation)).await?;
+        let newcomers = ["shop-1", "shop-2", "shop-3"].map(str::to_owned);
+        let planned = self.limit(PLANNED);
+        self.control.partition("shop-0", &newcomers[..]);
+        self.shop.scale_to(4).await;
+        self.shop.ready().await.map_err(|error| error.to_string())?;
+        self.sleep(RECOVERY).await;
+        self.control.repair_all();
+        let oldest = |group| self.statuses(group)[0].1.generation;
+        let oldest: Vec<_> = (0..self.setup().groups.len()).map(oldest).collect();
+        self.board.get().winners = Some(oldest);
+        let durable = Limit {
+            remedy: Some(Remedy::Resolve),
+            ..planned
+        };
+        Ok(Limits {
+            memory: planned,
+            durable,
+        })
+    }
+
+    async fn leave_while_one_is_down(&self) -> Result<Limits, String> {
+        let (replicas, failover) = (self.shop.replicas(), self.limit(FAILOVER));
+        let (down, others) = replicas.split_first().ok_or("no replica is running")?;
+        self.shop.kill(down.as_str());
+        self.sleep(FAILOVER).await;
+        let mut have_left = Vec::new();
+        for host in others {
+            for group in self.groups(true) {
+                if self
+                    .on(host, group, async |_, map| {
+                        map.leave().await;
+                        true
+                    })
+                    .await?
+                {
+                    have_left.push(host);
+                }
+            }
+        }
+        self.shop.start(down.as_str());
+        let dns = self.setup().dns_cache;
+        let durable = self.limit(START_DELAY + RESTART);
+        have_left.dedup();
+        for host in have_left {
+            // Stopping another replica is only safe after the first has returned.
+            let deadline = self.now() + RECOVERY + dns;
+            let is_back = || self.shop.is_ready(down) || self.now() >= deadline;
+            self.control.wait_until(is_back).await;
+            self.shop.evict(host.as_str(), Duration::ZERO).await;
+        }
+        Ok(Limits {
+            memory: failover,
+            durable,
+        })
+    }
+}
