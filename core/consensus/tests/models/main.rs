@@ -13,5 +13,6 @@
 //! ```
 
 mod conflicts;
+mod lifecycle;
 mod merging;
 mod search;
