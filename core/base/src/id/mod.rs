@@ -24,6 +24,7 @@ pub use keys::{InvalidSignature, PeerId, SecretKey, Signature};
 pub use node_names::{is_valid_node_name, record_node_name};
 use rand::Rng;
 #[doc(hidden)]
+pub(crate) use remembered::derive_once;
 pub use remembered::remember_signatures;
 
 /// The order of two ids, which is that of their bytes. Ids are the keys of most maps, and two numbers compare faster than `memcmp` is called.

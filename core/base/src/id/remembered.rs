@@ -1,9 +1,9 @@
-//! Signatures that were found right before, for threads on which many nodes run.
+//! Caches of cryptographic results, for threads on which many simulated nodes run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use super::{PeerId, Signature};
+use super::{NetworkId, PeerId, Signature};
 
 /// Signatures that are remembered, at most: then it begins anew.
 const REMEMBERED_MAX: usize = 4_096;
@@ -11,7 +11,12 @@ const REMEMBERED_MAX: usize = 4_096;
 /// By signature: who has signed what.
 type Signed = BTreeMap<[u8; 64], (PeerId, Box<[u8]>)>;
 
+/// A network secret: its text, its network and the derived key.
+type Secret = (String, NetworkId, [u8; 32]);
+
 thread_local! {
+    /// Outlives a simulation, because the next seed usually has the same secret.
+    static LATEST_SECRET: RefCell<Option<Secret>> = const { RefCell::new(None) };
     static SIGNED: RefCell<Option<Signed>> = const { RefCell::new(None) };
 }
 
@@ -19,6 +24,24 @@ thread_local! {
 /// takes a tenth of its time.
 pub fn remember_signatures(remembers: bool) {
     SIGNED.set(remembers.then(BTreeMap::new));
+}
+
+/// Returns the key that `derive` computes from a network secret.
+///
+/// A simulation starts many nodes with the same secret, so a thread that remembers signatures also
+/// caches the latest key. No other thread stores the text.
+pub(crate) fn derive_once(
+    text: &str,
+    network: NetworkId,
+    derive: impl FnOnce() -> [u8; 32],
+) -> [u8; 32] {
+    if SIGNED.with_borrow(Option::is_none) {
+        return derive();
+    }
+    LATEST_SECRET.with_borrow_mut(|latest| match latest {
+        Some((known, of, key)) if known == text && *of == network => *key,
+        _ => latest.insert((text.to_owned(), network, derive())).2,
+    })
 }
 
 /// Whether `signature` was found right before.

@@ -6,7 +6,7 @@ use sha2::Sha256;
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use super::CloseCode;
-use crate::id::{Incarnation, NetworkId, PeerId};
+use crate::id::{Incarnation, NetworkId, PeerId, derive_once};
 use crate::time::Duration;
 use crate::wire::Side;
 
@@ -156,14 +156,16 @@ impl NetworkSecret {
     /// Derives the secret of `network` from `text`. Takes tens of milliseconds of CPU.
     #[must_use]
     pub fn new(text: &str, network: NetworkId) -> Self {
-        let mut key = [0; 32];
-        pbkdf2::pbkdf2_hmac::<Sha256>(
-            text.as_bytes(),
-            network.as_bytes(),
-            Self::STRETCH_ROUNDS,
-            &mut key,
-        );
-        Self(key)
+        Self(derive_once(text, network, || {
+            let mut key = [0; 32];
+            pbkdf2::pbkdf2_hmac::<Sha256>(
+                text.as_bytes(),
+                network.as_bytes(),
+                Self::STRETCH_ROUNDS,
+                &mut key,
+            );
+            key
+        }))
     }
 
     /// The proof that the end at `side` of the connection knows the secret.
