@@ -23,5 +23,6 @@ pages! {
     Deployment "docs/src/deployment.md"
     Mosaik "docs/src/mosaik.md"
     Reach "docs/src/reach.md"
+    SimulatedDeployments "docs/src/simulated-deployments.md"
     Tutorial "docs/src/tutorial.md"
 }

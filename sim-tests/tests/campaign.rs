@@ -62,6 +62,11 @@ fn collections_survive_chaos() {
 }
 
 #[test]
+fn groups_survive_deployments() {
+    passes("deployments", "3", "0..2");
+}
+
+#[test]
 fn machines_agree_at_some_scale() {
     passes("overlay-scale", "60", "0..3");
 }

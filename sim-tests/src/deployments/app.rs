@@ -55,6 +55,8 @@ pub(super) struct Writes {
 }
 
 pub(super) struct Write {
+    pub(super) began: Duration,
+    /// The time of the acknowledgement.
     pub(super) at: Duration,
     pub(super) generation: Option<Generation>,
     pub(super) may_be_lost: bool,
@@ -142,11 +144,13 @@ async fn write(map: Keys, group: usize, host: String, interval: Duration, board:
     loop {
         let key = board.get().next_key;
         board.get().next_key += 1;
+        let began = (board.get().clock)();
         if map.insert(key, ()).await.is_ok() {
             let generation = map.status().generation;
             let mut board = board.get();
             let at = (board.clock)();
             let write = Write {
+                began,
                 at,
                 generation,
                 may_be_lost: false,

@@ -211,7 +211,7 @@ impl Cluster {
             self.sleep(POLL_INTERVAL).await;
         }
         for group in groups.clone() {
-            measured[group].lost = self.count_lost(group, first_key)?;
+            measured[group].lost = self.count_lost(group)?;
         }
         self.board.get().winners = None;
         for group in groups {
@@ -243,25 +243,24 @@ impl Cluster {
             .all(|it| it.is_some() && *it == generations[0])
     }
 
-    /// Counts and forgets the lost writes among those that were acknowledged before `first_key`.
-    fn count_lost(&self, group: usize, first_key: u64) -> Result<usize, String> {
+    /// Counts and forgets the lost writes.
+    fn count_lost(&self, group: usize) -> Result<usize, String> {
         let (name, replicas) = (self.name(group), self.shop.replicas());
         let board = &mut *self.board.get();
         let processes = replicas.iter().map(|host| &board.processes[host]);
         let writes = &mut board.groups[group].acknowledged;
-        // A write that was acknowledged later may not have reached every replica yet.
+        // A replica has applied every write that was acknowledged before its latest write began.
         let latest = processes
             .clone()
             .filter_map(|it| writes.get(&it.latest[group]?));
-        let until = latest.map(|write| write.at).min().unwrap_or_default();
+        let until = latest.map(|write| write.began).min().unwrap_or_default();
         let maps: Vec<_> = processes.map(|process| &process.maps[group]).collect();
         let (total, mut forbidden) = (writes.len(), Vec::new());
         let winner = board.winners.as_ref().map(|winners| winners[group]);
         writes.retain(|key, write| {
             write.may_be_lost |= winner.is_some_and(|winner| winner != write.generation);
-            let is_due = *key < first_key && write.at + Duration::from_millis(200) < until;
             let is_missing = !maps.iter().all(|map| map.contains_key(key));
-            let is_lost = is_missing && (is_due || write.may_be_lost);
+            let is_lost = is_missing && (write.at < until || write.may_be_lost);
             if is_lost && !write.may_be_lost {
                 forbidden.push(write.at);
             }

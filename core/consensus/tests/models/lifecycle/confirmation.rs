@@ -77,7 +77,9 @@ impl Confirmation {
         if is_own && self.attempts_expire {
             // The attempt of a failed node certainly expires, and that of a slow node may.
             let has_ended = node.phase == Phase::Ended;
-            steps.add(("expire", i, p), has_ended, |next| next.peers[p].attempt = None);
+            steps.add(("expire", i, p), has_ended, |next| {
+                next.peers[p].attempt = None
+            });
         }
         if node.phase == Phase::Unconfirmed {
             steps.fair(("register", i, p), |next| {
@@ -89,7 +91,9 @@ impl Confirmation {
             });
         }
         if node.phase == Phase::Ended && peer.registrations & bit(i) != 0 {
-            steps.fair(("unregister", i, p), |next| next.peers[p].registrations &= !bit(i));
+            steps.fair(("unregister", i, p), |next| {
+                next.peers[p].registrations &= !bit(i)
+            });
         }
     }
 
@@ -105,7 +109,11 @@ impl Confirmation {
                 }
             });
             if has_quorum {
-                let phase = if self.confirms { Phase::Unconfirmed } else { Phase::Serving };
+                let phase = if self.confirms {
+                    Phase::Unconfirmed
+                } else {
+                    Phase::Serving
+                };
                 steps.fair(("create", i, i), enter(phase));
             }
         }
@@ -163,12 +171,33 @@ fn one_generation_serves_even_if_attempts_expire() {
 
 #[test]
 fn a_failed_creator_blocks_the_group_unless_its_attempt_expires() {
-    gets_stuck(Confirmation { attempts_expire: false, ..DESIGN });
+    gets_stuck(Confirmation {
+        attempts_expire: false,
+        ..DESIGN
+    });
 }
 
 #[test]
 fn expiry_requires_confirmation_by_a_quorum_without_rivals() {
-    breaks(SPLIT, Confirmation { confirms: false, ..DESIGN });
-    breaks(SPLIT, Confirmation { heeds_rivals: false, ..DESIGN });
-    breaks(SPLIT, Confirmation { requires_quorum: false, ..DESIGN });
+    breaks(
+        SPLIT,
+        Confirmation {
+            confirms: false,
+            ..DESIGN
+        },
+    );
+    breaks(
+        SPLIT,
+        Confirmation {
+            heeds_rivals: false,
+            ..DESIGN
+        },
+    );
+    breaks(
+        SPLIT,
+        Confirmation {
+            requires_quorum: false,
+            ..DESIGN
+        },
+    );
 }

@@ -104,7 +104,9 @@ impl Model for Deletion {
     fn steps(&self, from: &State, found: &mut Vec<Step<State, Action>>) {
         let steps = &mut Steps { from, found };
         for member in 0..MEMBERS {
-            QUORUMS.iter().for_each(|quorum| self.create(member, *quorum, steps));
+            QUORUMS
+                .iter()
+                .for_each(|quorum| self.create(member, *quorum, steps));
             if from.live(member).is_some() && from.deleted.count_ones() < self.deletions {
                 steps.fault(("delete", member, member), |next| self.delete(member, next));
             }
@@ -138,21 +140,40 @@ impl Model for Deletion {
 fn absent_members_discard_exactly_the_deleted_generations() {
     holds(DESIGN);
     if is_large() {
-        holds(Deletion { deletions: 6, ..DESIGN });
+        holds(Deletion {
+            deletions: 6,
+            ..DESIGN
+        });
     }
 }
 
 #[test]
 fn without_a_tombstone_an_absent_member_brings_the_group_back() {
-    gets_stuck(Deletion { leaves_tombstone: false, deletions: 1, ..DESIGN });
+    gets_stuck(Deletion {
+        leaves_tombstone: false,
+        deletions: 1,
+        ..DESIGN
+    });
 }
 
 #[test]
 fn an_old_tombstone_hides_a_later_group_unless_its_epoch_is_higher() {
-    breaks(RECREATED, Deletion { raises_epoch: false, ..DESIGN });
+    breaks(
+        RECREATED,
+        Deletion {
+            raises_epoch: false,
+            ..DESIGN
+        },
+    );
 }
 
 #[test]
 fn a_durable_registration_must_not_expire() {
-    breaks(RECREATED, Deletion { registrations_expire: true, ..DESIGN });
+    breaks(
+        RECREATED,
+        Deletion {
+            registrations_expire: true,
+            ..DESIGN
+        },
+    );
 }

@@ -117,10 +117,22 @@ fn leave_neither_loses_a_write_nor_stops_the_group() {
 
 #[test]
 fn leave_must_fail_if_no_live_majority_would_remain() {
-    breaks(STALLED, Leaving { checks_majority: false, ..DESIGN });
+    breaks(
+        STALLED,
+        Leaving {
+            checks_majority: false,
+            ..DESIGN
+        },
+    );
 }
 
 #[test]
 fn leave_must_not_delete_the_copy_before_the_removal_commits() {
-    breaks(LOST, Leaving { deletes_after_timeout: true, ..DESIGN });
+    breaks(
+        LOST,
+        Leaving {
+            deletes_after_timeout: true,
+            ..DESIGN
+        },
+    );
 }

@@ -58,7 +58,11 @@ impl<S: Copy, A> Steps<'_, S, A> {
 fn run(model: &impl Model) -> Report {
     let report = search(model, STATES_MAX);
     let test = std::thread::current();
-    println!("{}: {} states", test.name().unwrap_or_default(), report.states);
+    println!(
+        "{}: {} states",
+        test.name().unwrap_or_default(),
+        report.states
+    );
     report
 }
 

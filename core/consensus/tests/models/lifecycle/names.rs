@@ -92,7 +92,9 @@ impl Model for Names {
             };
             steps.fair(("start", i), |next| next.voters[i].namesake = namesake);
             if !voter.has_ended && voter.namesake != Namesake::None {
-                steps.fair(("hear", i), |next| next.voters[i].namesake = Namesake::Concurrent);
+                steps.fair(("hear", i), |next| {
+                    next.voters[i].namesake = Namesake::Concurrent
+                });
             }
         }
         let have_quorum = from.voters.iter().all(|voter| !voter.has_ended);
@@ -125,24 +127,51 @@ impl Model for Names {
 #[test]
 fn recovery_is_automatic_with_names_and_not_without() {
     holds(DESIGN);
-    gets_stuck(Names { naming: Naming::None, ..DESIGN });
+    gets_stuck(Names {
+        naming: Naming::None,
+        ..DESIGN
+    });
 }
 
 #[test]
 fn a_process_that_ran_alongside_a_voter_is_not_its_successor() {
-    let clones = Names { naming: Naming::VisibleClones, ..DESIGN };
+    let clones = Names {
+        naming: Naming::VisibleClones,
+        ..DESIGN
+    };
     holds(clones);
-    breaks(SPLIT, Names { compares_times: false, ..clones });
+    breaks(
+        SPLIT,
+        Names {
+            compares_times: false,
+            ..clones
+        },
+    );
 }
 
 #[test]
 fn a_shared_name_must_be_recorded_before_its_holders_vote() {
-    let shared = Names { naming: Naming::OneForAll, ..DESIGN };
+    let shared = Names {
+        naming: Naming::OneForAll,
+        ..DESIGN
+    };
     holds(shared);
-    breaks(SPLIT, Names { records_early: false, ..shared });
+    breaks(
+        SPLIT,
+        Names {
+            records_early: false,
+            ..shared
+        },
+    );
 }
 
 #[test]
 fn clones_that_start_during_a_partition_split_the_group() {
-    breaks(SPLIT, Names { naming: Naming::HiddenClones, ..DESIGN });
+    breaks(
+        SPLIT,
+        Names {
+            naming: Naming::HiddenClones,
+            ..DESIGN
+        },
+    );
 }
