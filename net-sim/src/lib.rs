@@ -9,7 +9,7 @@
 //! | [`check()`] | a simulation for many seeds, as one test |
 //! | `campaign` | scenarios over many seeds, as a program; with the feature `campaign` |
 //! | [`cluster`] | [`Simulation`]: whole nodes and applications on simulated hosts, for scenarios and users' own tests; up to some ten hosts |
-//! | [`Deployment`] | replicas of an application under a simulated orchestrator: updates, scaling, crash loops, DNS |
+//! | [`Deployment`] | replicas of an application under a simulated orchestrator |
 //! | [`bare`] | [`bare::World`]: machines in an event loop of their own, without executor and sockets; millions of events per second, thousands of nodes |
 //! | [`disk`] | a disk that loses and tears what is not synced, fails, fills up and rots |
 //! | [`faults`] | the one vocabulary of what goes wrong, for both levels: plans, schedules, what becomes of each packet |

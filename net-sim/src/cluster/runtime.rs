@@ -185,7 +185,7 @@ impl Transport for SimRuntime {
         })
     }
 
-    /// Resolves the names of hosts and deployments, and those of [`Control::point`](super::Control::point).
+    /// Resolves the names of hosts and deployments, and those set with `Control::point`.
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
         let found = deployment::resolve(&mut self.run.lock(), self.life, host.name());
         let with_port = |ip| SocketAddr::new(ip, host.port());

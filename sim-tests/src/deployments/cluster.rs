@@ -164,8 +164,8 @@ impl Cluster {
     /// each group. Runs the permitted command for a group that does not recover automatically.
     ///
     /// # Errors
-    /// Fails if an outage exceeds its limit, a replica does not recover, or a write was lost without
-    /// permission.
+    /// Fails if an outage exceeds its limit, a replica does not recover, or a write was lost
+    /// without permission.
     pub async fn check(&self, limits: impl Into<Limits>) -> Result<Vec<Measurement>, String> {
         let Limits { memory, durable } = limits.into();
         let groups = 0..self.setup.groups.len();

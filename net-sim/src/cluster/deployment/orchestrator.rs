@@ -183,7 +183,7 @@ impl Orchestrator {
         self.start_nodes(&self.nodes(replicas));
     }
 
-    /// Sends SIGTERM to the replicas and waits until they exit, or kills them after the grace period.
+    /// Sends SIGTERM to the replicas and waits for them to exit, at most for the grace period.
     ///
     /// Each replica loses its DNS record and its address when it exits.
     pub async fn stop(&self, replicas: impl HostNames) {

@@ -1,8 +1,8 @@
 //! The confirmation of a generation whose attempt may have expired.
 //!
 //! A bootstrap peer drops an attempt after a timeout, so that a failed creator does not block the
-//! group. A slow creator can therefore create a generation after another node has done so. A creator
-//! acknowledges writes only after a quorum has stored its registration and reported no rival.
+//! group. A slow creator can therefore create a generation after another node has done so. A
+//! creator acknowledges writes only after a quorum has stored its registration and found no rival.
 //!
 //! Bootstrap peers do not lose their state here. The `creation` model covers that.
 
@@ -15,10 +15,10 @@ const SPLIT: &str = "two generations acknowledge writes";
 enum Phase {
     #[default]
     Looking,
-    /// It has created a generation, which rejects commands.
+    /// The node has created a generation, which rejects commands.
     Unconfirmed,
     Serving,
-    /// It has failed, or has joined the generation of another node.
+    /// The node has failed, or has joined the generation of another node.
     Ended,
 }
 

@@ -1,7 +1,7 @@
 //! Durable registrations, and the tombstones that `delete` leaves for absent members.
 //!
 //! Every member and bootstrap peer stores one record. A record replaces one with a lower epoch, and
-//! a tombstone replaces the registration of its own epoch. Creation is one step here, because the
+//! a tombstone replaces the registration of the same epoch. Creation is one step here, because the
 //! `creation` and `confirmation` models cover its races.
 
 use super::{Set, Steps, bit, breaks, gets_stuck, holds, is_large};

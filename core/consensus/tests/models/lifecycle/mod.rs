@@ -1,7 +1,7 @@
 //! The lifecycle of a group: creation, changes of voters, deletion, `leave()` and node names.
 //!
-//! No model has a clock. Any step can be delayed indefinitely, which covers partitions, pauses, lost
-//! messages and DNS answers that lead nowhere.
+//! No model has a clock. Any step can be delayed indefinitely, which covers partitions, pauses,
+//! lost messages and DNS answers that lead nowhere.
 
 mod confirmation;
 mod creation;

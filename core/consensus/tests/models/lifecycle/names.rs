@@ -14,9 +14,9 @@ const SPLIT: &str = "the observer recovers a group that still has a quorum";
 enum Namesake {
     #[default]
     None,
-    /// It started after the observer last heard from the voter.
+    /// The process started after the observer last heard from the voter.
     Later,
-    /// The observer has heard from the voter since it started.
+    /// The observer has heard from the voter since the process started.
     Concurrent,
 }
 
