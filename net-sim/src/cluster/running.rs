@@ -24,7 +24,7 @@ use super::panics::{PanicReport, PanicWatch, with_advice};
 use super::places::Places;
 use super::report::Report;
 use super::runtime::{HostTask, SimRuntime};
-use super::simulation::{App, AppResult, LocalFuture, Simulation};
+use super::simulation::{App, AppResult, Key, LocalFuture, Simulation};
 use super::state::{HostState, Life, Run, RunState};
 use super::warm::WarmStart;
 use super::wire::Wire;
@@ -78,7 +78,11 @@ impl<'a> Running<'a> {
         let mut host_states: Vec<_> = simulation
             .hosts
             .iter()
-            .map(|host| HostState::new(host.name.clone(), host.awaited, &streams))
+            .map(|host| {
+                let mut state = HostState::new(host.name.clone(), host.awaited, &streams);
+                state.retains_key = simulation.has_stable_keys || host.is_listed;
+                state
+            })
             .collect();
         if let Some(warm_start) = &simulation.warm_start {
             host_states
@@ -485,13 +489,20 @@ fn executors(simulation: &Simulation, run: &Run) -> Box<dyn Executors> {
 
 /// One life of a host. It never ends by itself: what the application has left behind runs on.
 pub(super) async fn run_host(run: Run, node: NodeIndex, app: App) {
-    let life = {
+    let (life, key) = {
         let mut state = run.lock();
         state.host_mut(node).executor = Some(tokio::runtime::Handle::current().id());
-        state.begin_life(node)
+        let key = match state.host(node) {
+            HostState { life: 0, .. } => Key::New,
+            HostState {
+                retains_key: true, ..
+            } => Key::Retained,
+            _ => Key::Generated,
+        };
+        (state.begin_life(node), key)
     };
     let runtime: Arc<dyn Backend> = Arc::new(SimRuntime::new(run.clone(), life));
-    let result = HostTask::new(run.clone(), life, app(runtime, life.life)).await;
+    let result = HostTask::new(run.clone(), life, app(runtime, key)).await;
     finish(&run, life, result);
     std::future::pending::<()>().await;
 }

@@ -163,6 +163,7 @@ impl Stores for SimRuntime {
         given: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
         let (run, life) = (self.run.clone(), self.life);
+        run.lock().host_mut(life.node).retains_key |= given.is_some();
         let opening = run_blocking(self, "open the store", move || {
             stores::open(&run, life, &directory, network, given)
         });

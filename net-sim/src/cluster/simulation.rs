@@ -42,13 +42,26 @@ pub const PORT: u16 = 4_400;
 const DURATION_DEFAULT: Duration = Duration::from_secs(300);
 
 pub(super) type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
-/// What a host does in each of its lives, which are numbered.
-pub(super) type App = Rc<dyn Fn(Arc<dyn Backend>, u32) -> LocalFuture<AppResult>>;
+/// The application that a host runs on each start.
+pub(super) type App = Rc<dyn Fn(Arc<dyn Backend>, Key) -> LocalFuture<AppResult>>;
 pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
+
+/// The key with which the node of a host starts.
+#[derive(Clone, Copy)]
+pub(super) enum Key {
+    /// The key that is derived from the seed and the host name, on the first start.
+    New,
+    /// The same key, on a later start.
+    Retained,
+    /// The key in the data directory, or else a new random key.
+    Generated,
+}
 
 pub(super) struct Host {
     pub(super) name: Arc<str>,
     pub(super) awaited: bool,
+    /// Other hosts list this host by its node id, so its key must not change.
+    pub(super) is_listed: bool,
     /// Set if the host belongs to a deployment.
     pub(super) deployment: Option<Arc<Settings>>,
     pub(super) app: App,
@@ -78,6 +91,7 @@ pub struct Simulation {
     pub(super) rare_states: Vec<&'static str>,
     pub(super) states_may_differ: bool,
     pub(super) has_tokio_timers: bool,
+    pub(super) has_stable_keys: bool,
     pub(super) warm_start: Option<WarmStart>,
     pub(super) script: Option<Script>,
     pub(super) duration: Duration,
@@ -108,6 +122,7 @@ impl Simulation {
             rare_states: Vec::new(),
             states_may_differ: false,
             has_tokio_timers: true,
+            has_stable_keys: false,
             warm_start: None,
             script: None,
             duration: DURATION_DEFAULT,
@@ -170,6 +185,17 @@ impl Simulation {
         self
     }
 
+    /// Lets every host retain its key when it restarts, as if the key were configured.
+    ///
+    /// By default, a host without a data directory restarts with a new key, as in production. The
+    /// exception is the first host, which the other hosts list by its node id. This setting does
+    /// not apply to [deployments](Self::deployment).
+    #[must_use]
+    pub const fn with_stable_keys(mut self) -> Self {
+        self.has_stable_keys = true;
+        self
+    }
+
     /// Puts the host called `name` behind a router that translates its port, and lets in only some packets. Others reach its node through a
     /// [relay](NetworkBuilder::with_relaying).
     #[must_use]
@@ -199,7 +225,8 @@ impl Simulation {
     /// return `Ok`. The node lives on after it, so that the others still find it, unless the application has
     /// shut it down.
     ///
-    /// The node has a key of its own, derived from seed and name, and bootstraps from the first host.
+    /// The node bootstraps from the first host. Its first key is derived from the seed and the name.
+    /// Without a data directory, it [restarts with a new key](Self::with_stable_keys).
     #[must_use]
     pub fn host<F>(self, name: &str, app: impl Fn(Network) -> F + 'static) -> Self
     where
@@ -277,6 +304,7 @@ impl Simulation {
         self.hosts.push(Host {
             name: name.into(),
             awaited: true,
+            is_listed: false,
             deployment: None,
             app,
         });
@@ -398,7 +426,7 @@ impl Simulation {
         self.pulse.clone()
     }
 
-    /// The key of the host's node.
+    /// Returns the key with which the node of the host first starts.
     #[must_use]
     pub fn secret_key(&self, name: &str) -> SecretKey {
         let new = || SecretKey::from_bytes(Streams::new(self.seed).seed(&format!("key of {name}")));
@@ -406,7 +434,9 @@ impl Simulation {
         kept.unwrap_or_else(new)
     }
 
-    /// The id of the host's node.
+    /// Returns the id with which the node of the host first starts.
+    ///
+    /// A restart [may change the id](Self::with_stable_keys).
     #[must_use]
     pub fn peer_id(&self, name: &str) -> PeerId {
         self.secret_key(name).peer_id()
@@ -484,19 +514,22 @@ impl Simulation {
     {
         let key = self.secret_key(name);
         let place = u32::try_from(self.hosts.len()).expect("there are fewer hosts than addresses");
-        let first = self.hosts.iter().find(|host| host.deployment.is_none());
-        let bootstrap = first
-            .filter(|_| !self.are_near)
-            .map(|first| PeerAddr::new(self.peer_id(&first.name), self.address(&first.name)));
+        let first = self.hosts.iter_mut().find(|host| host.deployment.is_none());
+        let first = first.filter(|_| !self.are_near).map(|first| {
+            first.is_listed = true;
+            first.name.clone()
+        });
+        let bootstrap =
+            first.map(|first| PeerAddr::new(self.peer_id(&first), self.address(&first)));
         let network = self.network;
         let app = Rc::new(app);
         let configure = Rc::new(configure);
-        let app: App = Rc::new(move |runtime, life| {
+        let app: App = Rc::new(move |runtime, start| {
             let builder = NetworkBuilder::new(network);
-            let builder = if life == 0 {
-                builder.with_new_secret_key(key.clone())
-            } else {
-                builder.with_secret_key(key.clone())
+            let builder = match start {
+                Key::New => builder.with_new_secret_key(key.clone()),
+                Key::Retained => builder.with_secret_key(key.clone()),
+                Key::Generated => builder,
             };
             let builder = builder
                 .with_addresses([socket_address(place)])
@@ -517,6 +550,7 @@ impl Simulation {
         self.hosts.push(Host {
             name: name.into(),
             awaited,
+            is_listed: false,
             deployment: None,
             app,
         });

@@ -82,6 +82,8 @@ pub(super) struct HostState {
     pub(super) life: u32,
     /// Nothing that this life does from now on takes effect.
     pub(super) fenced: bool,
+    /// The node restarts with its first key, which is configured or stored on the disk.
+    pub(super) retains_key: bool,
     /// Set if the host belongs to a deployment.
     pub(super) replica: Option<ReplicaState>,
     pub(super) paused: bool,
@@ -134,6 +136,7 @@ impl HostState {
             name,
             life: 0,
             fenced: false,
+            retains_key: false,
             replica: None,
             paused: false,
             waiting_for_resume: Vec::new(),

@@ -231,6 +231,7 @@ impl Simulation {
             self.hosts.push(Host {
                 name: format!("{}-{ordinal}", settings.name).into(),
                 awaited: false,
+                is_listed: false,
                 deployment: Some(settings.clone()),
                 app: Rc::new(move |runtime, _| {
                     Box::pin(replica::run(deployment.clone(), network, node, runtime))
