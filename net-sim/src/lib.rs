@@ -66,8 +66,9 @@ use std::fmt;
 
 pub use check::check;
 pub use cluster::{
-    AppResult, Cause, Control, Deployment, Nat, NotReady, OperationId, Orchestrator, Replica,
-    Report, SimulatedTime, Simulation, SimulationError, WarmStart, sleep, takes_place, timeout,
+    AppResult, Cause, Control, Deployment, DiskSnapshot, Nat, NotReady, OperationId, Orchestrator,
+    Replica, Report, SimulatedTime, Simulation, SimulationError, WarmStart, sleep, takes_place,
+    timeout,
 };
 pub use coverage::{Coverage, reached};
 pub use seeds::{ParseSeedsError, Seeds};

@@ -65,7 +65,7 @@ mod wire;
 
 pub use control::{Control, HostNames};
 pub(crate) use current::{CurrentRun, here};
-pub use deployment::{Deployment, NotReady, Orchestrator, Replica};
+pub use deployment::{Deployment, DiskSnapshot, NotReady, Orchestrator, Replica};
 pub use error::{Cause, SimulationError};
 pub use log::SimulatedTime;
 pub(crate) use log::{Fields, log_to_stderr};

@@ -15,7 +15,7 @@ use std::time::Duration;
 use smalti_core::{Network, NetworkBuilder};
 
 pub(super) use self::dns::resolve;
-pub use self::orchestrator::{NotReady, Orchestrator};
+pub use self::orchestrator::{DiskSnapshot, NotReady, Orchestrator};
 pub use self::replica::Replica;
 pub(super) use self::state::{Fleet, Order, ReplicaState};
 use super::control::HostNames;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Settings;
 use super::state::{Fleet, Order};
 use crate::NodeIndex;
+use crate::cluster::stores::DiskImage;
 use crate::cluster::{Control, HostNames};
 
 /// Starts, stops and replaces the replicas of a [`Deployment`](super::Deployment).
@@ -41,6 +42,9 @@ impl fmt::Display for NotReady {
 }
 
 impl std::error::Error for NotReady {}
+
+/// A copy of the disk of a replica, including its key.
+pub struct DiskSnapshot(DiskImage);
 
 impl Control {
     /// Returns the orchestrator of the deployment `name`.
@@ -178,6 +182,23 @@ impl Orchestrator {
         self.start_nodes(&nodes);
     }
 
+    /// Stops a replica and returns a copy of its disk.
+    pub async fn snapshot_disk(&self, replica: &str) -> DiskSnapshot {
+        let node = self.power_off(replica).await;
+        DiskSnapshot(self.control.0.lock().host(node).disk.image())
+    }
+
+    /// Stops a replica and replaces its disk with a snapshot.
+    ///
+    /// An older snapshot of the same replica simulates a rollback. A snapshot of another replica
+    /// simulates a cloned machine.
+    pub async fn restore_disk(&self, replica: &str, snapshot: &DiskSnapshot) {
+        let node = self.power_off(replica).await;
+        let mut state = self.control.0.lock();
+        state.wipe_disk(node);
+        state.host_mut(node).disk.restore(&snapshot.0);
+    }
+
     /// Starts the replicas that are not running.
     pub fn start(&self, replicas: impl HostNames) {
         self.start_nodes(&self.nodes(replicas));
@@ -197,6 +218,15 @@ impl Orchestrator {
         for node in self.nodes(replicas) {
             self.control.0.lock().kill_replica(node);
         }
+    }
+
+    /// Stops a replica and waits until the orders for its host have taken effect.
+    async fn power_off(&self, replica: &str) -> NodeIndex {
+        let nodes = self.nodes(replica);
+        self.stop_nodes(&nodes).await;
+        let is_off = || self.control.0.lock().orders.is_empty();
+        self.control.wait_until(is_off).await;
+        nodes[0]
     }
 
     fn start_nodes(&self, nodes: &[NodeIndex]) {

@@ -153,6 +153,17 @@ fn a_disk_retains_the_key_until_it_is_lost() {
 }
 
 #[test]
+fn a_snapshot_of_a_disk_clones_the_key() {
+    let log = run(Deployment::with_disks, |shop, _, _| async move {
+        let snapshot = shop.snapshot_disk("shop-0").await;
+        shop.restore_disk("shop-1", &snapshot).await;
+        shop.start(["shop-0", "shop-1"]);
+        shop.ready().await.unwrap();
+    });
+    assert_eq!(log.of("shop-1").last().unwrap().id, log.of("shop-0")[0].id);
+}
+
+#[test]
 fn a_crash_loop_sends_no_sigterm_and_retains_the_address() {
     let log = run(
         |it| it,
