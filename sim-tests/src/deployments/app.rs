@@ -9,7 +9,7 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, Writer};
-use smalti_core::groups::{ConsensusConfig, Generation};
+use smalti_core::groups::{Backup, ConsensusConfig, Generation};
 use smalti_sim::{AppResult, Replica, sleep};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
@@ -33,8 +33,8 @@ pub(super) struct Shared {
     pub(super) clock: Box<dyn Fn() -> Duration>,
     /// The key of the next write. Keys increase in the order in which writes begin.
     pub(super) next_key: u64,
-    /// For each group, the generation that must win a split. Others may lose their writes.
-    pub(super) winners: Option<Vec<Option<Generation>>>,
+    /// The start of an expected split, and for each group the generation that must win it.
+    pub(super) winners: Option<(Duration, Vec<Option<Generation>>)>,
 }
 
 pub(super) struct Process {
@@ -52,6 +52,10 @@ pub(super) struct Writes {
     pub(super) acknowledged: BTreeMap<u64, Write>,
     /// The time of each acknowledgement, in order.
     pub(super) times: Vec<Duration>,
+    /// The operator's latest backup, and the time at which the operator requested it.
+    pub(super) backup: Option<(Duration, Backup)>,
+    /// The operator has replaced a generation whose disks may still exist.
+    pub(super) was_forced: bool,
 }
 
 pub(super) struct Write {
@@ -78,6 +82,10 @@ impl Board {
     }
 }
 
+pub(super) fn group_name(group: usize) -> String {
+    format!("keys-{group}")
+}
+
 /// Removes a process from the board when it exits or is killed.
 struct Registration(Board, Replica);
 
@@ -99,10 +107,13 @@ pub(super) async fn run(
     for (group, storage) in setup.groups.iter().enumerate() {
         let mut consensus = ConsensusConfig::default();
         consensus.mutant = setup.mutant;
-        let config = CollectionConfig::default()
+        let mut config = CollectionConfig::default()
             .with_consensus_config(consensus)
             .with_storage(*storage);
-        let id = StoreId::from(format!("group {group}").as_str());
+        if setup.is_join_only {
+            config = config.join_only();
+        }
+        let id = StoreId::from(group_name(group).as_str());
         maps.push(Map::writer_with_config(&network, id, config).await?);
     }
     replica.set_ready(true);

@@ -149,6 +149,18 @@ impl Cluster {
         }
     }
 
+    /// Expects a split in which the current generations of the first replica win. Permits the loss
+    /// of the writes that other generations acknowledge from now on.
+    pub fn expect_first_replica_to_win(&self) {
+        let first = &self.shop.replicas()[0];
+        let board = &mut *self.board.get();
+        let maps = board.processes[first].maps.iter();
+        board.winners = Some((
+            self.now(),
+            maps.map(|map| map.status().generation).collect(),
+        ));
+    }
+
     /// Returns the indexes of the durable groups, or of the in-memory groups.
     pub(super) fn groups(&self, are_durable: bool) -> Vec<usize> {
         let groups = 0..self.setup.groups.len();
@@ -256,9 +268,13 @@ impl Cluster {
         let until = latest.map(|write| write.began).min().unwrap_or_default();
         let maps: Vec<_> = processes.map(|process| &process.maps[group]).collect();
         let (total, mut forbidden) = (writes.len(), Vec::new());
-        let winner = board.winners.as_ref().map(|winners| winners[group]);
+        let winner = board
+            .winners
+            .as_ref()
+            .map(|(since, winners)| (*since, winners[group]));
         writes.retain(|key, write| {
-            write.may_be_lost |= winner.is_some_and(|winner| winner != write.generation);
+            write.may_be_lost |= winner
+                .is_some_and(|(since, winner)| write.at >= since && write.generation != winner);
             let is_missing = !maps.iter().all(|map| map.contains_key(key));
             let is_lost = is_missing && (write.at < until || write.may_be_lost);
             if is_lost && !write.may_be_lost {

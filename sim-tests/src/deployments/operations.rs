@@ -153,8 +153,17 @@ impl Cluster {
                 planned.into()
             }
             Operation::Scale(count) => {
+                // The disks of a generation that the operator has replaced may return.
+                let was_forced = self.board.get().groups.iter().any(|it| it.was_forced);
+                if was_forced {
+                    self.expect_first_replica_to_win();
+                }
                 shop.scale_to(*count).await;
-                planned.into()
+                let remedy = was_forced.then_some(Remedy::Resolve);
+                Limits {
+                    memory: planned,
+                    durable: Limit { remedy, ..planned },
+                }
             }
             Operation::Evict(victims, downtime) => {
                 let needs_them = shop.replicas().len() - victims.len() < 2;
@@ -290,14 +299,12 @@ impl Cluster {
         self.check(self.limit(creation)).await?;
         let newcomers = ["shop-1", "shop-2", "shop-3"].map(str::to_owned);
         let planned = self.limit(PLANNED);
+        self.expect_first_replica_to_win();
         self.control.partition("shop-0", &newcomers[..]);
         self.shop.scale_to(4).await;
         self.shop.ready().await.map_err(|error| error.to_string())?;
         self.sleep(RECOVERY).await;
         self.control.repair_all();
-        let oldest = |group| self.statuses(group)[0].1.generation;
-        let oldest: Vec<_> = (0..self.setup().groups.len()).map(oldest).collect();
-        self.board.get().winners = Some(oldest);
         let durable = Limit {
             remedy: Some(Remedy::Resolve),
             ..planned
@@ -316,13 +323,8 @@ impl Cluster {
         let mut have_left = Vec::new();
         for host in others {
             for group in self.groups(true) {
-                if self
-                    .on(host, group, async |_, map| {
-                        map.leave().await;
-                        true
-                    })
-                    .await?
-                {
+                let left = self.on(host, group, async |_, map| map.leave().await);
+                if left.await?.is_ok() {
                     have_left.push(host);
                 }
             }

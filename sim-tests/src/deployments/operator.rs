@@ -1,7 +1,9 @@
 //! The commands that the checker runs as the operator.
 
-use std::collections::BTreeSet;
+use smalti_base::id::GroupId;
+use smalti_core::Network;
 
+use super::app::group_name;
 use super::cluster::Cluster;
 
 /// An operator command.
@@ -11,41 +13,88 @@ pub enum Remedy {
     Recover,
     /// Creates an empty group.
     Create,
-    /// Resolves a conflict in favour of the generation of the first replica.
+    /// Creates the group from the [backup](Cluster::back_up).
+    Restore,
+    /// Resolves a conflict in favour of the active generation.
     Resolve,
 }
 
 impl Cluster {
+    /// Takes a backup of `group`.
+    ///
+    /// # Errors
+    /// Fails if the group is unavailable.
+    pub async fn back_up(&self, group: usize) -> Result<(), String> {
+        let (host, began) = (&self.shop.replicas()[0], self.now());
+        let backup = self.on(host, group, async move |network, _| {
+            let backup = network.groups().backup(id(&network, group)?).await;
+            backup.map_err(|error| error.to_string())
+        });
+        let backup = backup.await??;
+        self.board.get().groups[group].backup = Some((began, backup));
+        Ok(())
+    }
+
+    /// Permits the loss of the writes to `group` that were acknowledged after the backup began.
+    pub fn permit_loss_since_backup(&self, group: usize) {
+        let writes = &mut self.board.get().groups[group];
+        let began = writes.backup.as_ref().map(|(began, _)| *began);
+        for write in writes.acknowledged.values_mut() {
+            write.may_be_lost |= Some(write.at) >= began;
+        }
+    }
+
     /// Returns whether the status of `group` tells an operator to apply `remedy`.
     pub(super) fn requires(&self, group: usize, remedy: Remedy) -> bool {
         let statuses = self.statuses(group);
         let mut statuses = statuses.iter().map(|(_, status)| status);
         match remedy {
             Remedy::Recover => statuses.any(|status| status.stalled.is_some()),
-            Remedy::Create => statuses.all(|status| status.waiting.is_some()),
-            Remedy::Resolve => {
-                statuses
-                    .map(|it| it.generation)
-                    .collect::<BTreeSet<_>>()
-                    .len()
-                    > 1
-            }
+            Remedy::Create | Remedy::Restore => statuses.all(|status| status.waiting.is_some()),
+            Remedy::Resolve => statuses.any(|status| status.conflict.is_some()),
         }
     }
 
     pub(super) async fn apply(&self, group: usize, remedy: Remedy) -> Result<(), String> {
         self.control
             .note(&format!("operator: {remedy:?} group {group}"));
-        tracing::info!(group, ?remedy, "operator acts");
-        let statuses = self.statuses(group);
-        match remedy {
-            Remedy::Recover => {
-                let stalled = statuses.iter().filter(|(_, it)| it.stalled.is_some());
-                let best = stalled.max_by_key(|(_, status)| status.applied);
-                let (host, _) = best.ok_or("no replica reports a lost quorum")?;
-                self.on(host, group, async |_, map| map.recover()).await
-            }
-            Remedy::Create | Remedy::Resolve => Err(format!("no command {remedy:?}")),
-        }
+        tracing::info!(group, ?remedy, "operator runs a command");
+        self.board.get().groups[group].was_forced = true;
+        let backup = self.board.get().groups[group].backup.clone();
+        let statuses = self.statuses(group).into_iter();
+        let best = statuses
+            .max_by_key(|(_, it)| (it.conflict.is_some(), it.stalled.is_some(), it.applied));
+        let (host, status) = best.ok_or("no replica is running")?;
+        let result = self.on(
+            &host,
+            group,
+            async move |network, map| -> smalti_sim::AppResult {
+                match remedy {
+                    Remedy::Recover => map.recover(),
+                    Remedy::Create => drop(network.groups().create(id(&network, group)?).await?),
+                    Remedy::Restore => {
+                        let (_, backup) = backup.ok_or("there is no backup")?;
+                        network
+                            .groups()
+                            .restore(id(&network, group)?, &backup)
+                            .await?;
+                    }
+                    Remedy::Resolve => {
+                        map.resolve(status.conflict.ok_or("there is no conflict")?.active)?
+                    }
+                }
+                Ok(())
+            },
+        );
+        let failed = |error| format!("{remedy:?} failed on {host}: {error}{}", self.describe());
+        result.await?.map_err(failed)
     }
+}
+
+fn id(network: &Network, group: usize) -> Result<GroupId, String> {
+    let (groups, name) = (network.metrics().read().groups, group_name(group));
+    let found = groups.iter().find(|it| *it.name == name);
+    found
+        .map(|it| it.group)
+        .ok_or(format!("the node has no group {name}"))
 }

@@ -51,6 +51,8 @@ pub struct Setup {
     pub has_names: bool,
     /// Whether `bootstrap_wait` is zero instead of the default.
     pub skips_wait: bool,
+    /// Whether only an operator creates the groups.
+    pub is_join_only: bool,
     /// Whether a replica retains its address when it is stopped.
     pub has_fixed_addresses: bool,
     /// Whether DNS hides the replicas that are not ready.
@@ -78,6 +80,7 @@ impl Setup {
             has_disks: storage == Storage::Durable,
             has_names: true,
             skips_wait: true,
+            is_join_only: false,
             has_fixed_addresses: false,
             publishes_only_ready: false,
             dns_cache: Duration::from_secs(30),
@@ -190,8 +193,17 @@ impl Setup {
         if self.publishes_only_ready {
             deployment = deployment.publish_only_ready();
         }
-        //CONFIGURE
+        let (has_names, skips_wait) = (self.has_names, self.skips_wait);
         deployment
+            .configure(move |mut builder, _| {
+                if !has_names {
+                    builder = builder.without_name();
+                }
+                if skips_wait {
+                    builder = builder.with_bootstrap_wait(Duration::ZERO);
+                }
+                builder
+            })
             .dns_cache(self.dns_cache)
             .start_delay(START_DELAY)
             .probe_period(self.probe_period)

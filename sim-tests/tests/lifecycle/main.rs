@@ -1,0 +1,81 @@
+//! The lifecycle of groups in simulated deployments, with fixed sequences of operations.
+//!
+//! The results appear in `docs/src/lifecycle-results.md`. This command measures them again with
+//! more seeds and rewrites the page:
+//!
+//! ```console
+//! $ SMALTI_REWRITE=1 cargo test -p smalti-sim-tests --test lifecycle
+//! ```
+
+mod cases;
+mod page;
+mod results;
+mod targets;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use smalti_core::groups::Storage;
+use smalti_sim::SimulatedTime;
+use smalti_sim_tests::deployments::{Cluster, Layout, Setup};
+use tracing_subscriber::EnvFilter;
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+fn memory() -> Setup {
+    Setup::recommended(Storage::default())
+}
+
+fn durable() -> Setup {
+    Setup::recommended(Storage::Durable)
+}
+
+/// Returns `setup` with another layout and the default `bootstrap_wait`.
+fn with_default_wait(layout: Layout, setup: Setup) -> Setup {
+    Setup {
+        layout,
+        skips_wait: false,
+        ..setup
+    }
+}
+
+/// Returns the host names of the replicas with these ordinals.
+fn hosts(ordinals: impl IntoIterator<Item = usize>) -> Vec<String> {
+    ordinals
+        .into_iter()
+        .map(|it| format!("shop-{it}"))
+        .collect()
+}
+
+/// Runs `script` and returns its result. `RUST_LOG` enables the log of the nodes.
+#[track_caller]
+fn run<T: 'static>(
+    seed: u64,
+    setup: &Setup,
+    script: impl AsyncFn(&Cluster) -> Result<T, String> + Copy + 'static,
+) -> T {
+    let result = Rc::new(RefCell::new(None));
+    let slot = result.clone();
+    let simulation = setup.simulation(seed, move |cluster| {
+        let slot = slot.clone();
+        async move { drop(slot.replace(Some(script(&cluster).await))) }
+    });
+    let log = tracing_subscriber::fmt()
+        .with_timer(SimulatedTime)
+        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| "off".into()))
+        .with_ansi(false)
+        .with_test_writer();
+    let report = tracing::subscriber::with_default(log.finish(), || simulation.run());
+    let outcome = report.map_err(|error| error.to_string());
+    match outcome.and_then(|_| result.take().expect("the script has ended")) {
+        Ok(value) => value,
+        Err(error) => panic!("seed {seed} of {setup:?}: {error}"),
+    }
+}
