@@ -71,7 +71,7 @@ impl Cluster {
             async move |network, map| -> smalti_sim::AppResult {
                 match remedy {
                     Remedy::Recover => map.recover(),
-                    Remedy::Create => drop(network.groups().create(id(&network, group)?).await?),
+                    Remedy::Create => network.groups().create(id(&network, group)?)?,
                     Remedy::Restore => {
                         let (_, backup) = backup.ok_or("there is no backup")?;
                         network
