@@ -192,9 +192,11 @@ impl Cluster {
         let mut measured = vec![Measurement::default(); limits.len()];
         let (began, mut first_key) = (self.now(), self.board.get().next_key);
         let mut deadline = began + memory.outage.max(durable.outage) + self.setup.join_limit();
-        if limits.iter().any(|limit| limit.remedy.is_some()) {
-            deadline += self.setup.patience;
-        }
+        let remedies = limits.iter().filter_map(|limit| limit.remedy);
+        deadline += remedies
+            .map(|it| self.patience(it))
+            .max()
+            .unwrap_or_default();
         loop {
             let pending = groups.clone().filter(|it| !self.all_write(*it, first_key));
             let pending: Vec<_> = pending.collect();
@@ -213,7 +215,7 @@ impl Cluster {
                 let Some(remedy) = limits[group].remedy else {
                     continue;
                 };
-                if self.now() >= began + self.setup.patience && self.requires(group, remedy) {
+                if self.now() >= began + self.patience(remedy) && self.requires(group, remedy) {
                     limits[group] = self.limit(limits[group].outage);
                     measured[group].remedy = Some(remedy);
                     self.apply(group, remedy).await?;

@@ -273,7 +273,7 @@ impl Cluster {
             true if !loses_disks => self.limit(START_DELAY + RESTART),
             // The group is created automatically if no bootstrap peer remembers it.
             true if are_all => Limit {
-                outage: self.recreation(false) + dns + setup.patience,
+                outage: self.recreation(false) + dns,
                 ..self.with_operator(Remedy::Create)
             },
             true => self.with_operator(Remedy::Recover),

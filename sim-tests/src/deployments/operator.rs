@@ -1,5 +1,7 @@
 //! The commands that the checker runs as the operator.
 
+use std::time::Duration;
+
 use smalti_base::id::GroupId;
 use smalti_core::Network;
 
@@ -41,6 +43,16 @@ impl Cluster {
         let began = writes.backup.as_ref().map(|(began, _)| *began);
         for write in writes.acknowledged.values_mut() {
             write.may_be_lost |= Some(write.at) >= began;
+        }
+    }
+
+    /// Returns how long the operator waits before applying `remedy`.
+    pub(super) fn patience(&self, remedy: Remedy) -> Duration {
+        let patience = self.setup().patience;
+        match remedy {
+            // These commands fail until the members have been unreachable for 60 s.
+            Remedy::Create | Remedy::Restore => patience.max(Duration::from_secs(65)),
+            Remedy::Recover | Remedy::Resolve => patience,
         }
     }
 

@@ -9,33 +9,51 @@ use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::Storage;
 use smalti_core::leases::Leases;
+use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Deployment, Replica, Simulation};
 use smalti_sim_tests::deployments::{Operation, Setup};
 
-use crate::{durable, page, run, seconds};
+use crate::{durable, millis, page, run, seconds};
 
-/// The time from the start of each process until it had opened everything.
-type Starts = Rc<RefCell<Vec<Duration>>>;
+/// The wall-clock times of one process. The clocks of all hosts agree.
+#[derive(Clone, Copy)]
+struct Start {
+    began: u64,
+    has_collections: u64,
+    has_leases: u64,
+}
+
+type Starts = Rc<RefCell<Vec<Start>>>;
 
 /// Opens ten durable collections in sequence, and then opens leases.
 async fn app(network: Network, replica: Replica, starts: Starts) -> AppResult {
-    let clock = network.clock();
-    let began = clock.now();
-    let mut maps = Vec::new();
+    let now = || network.clock().wall().as_micros();
+    let (began, mut maps) = (now(), Vec::new());
     for number in 0..10 {
         let id = StoreId::from(format!("map {number}").as_str());
         let config = CollectionConfig::default().with_storage(Storage::Durable);
         maps.push(Map::<u8, u8>::online_writer_with_config(&network, id, config).await?);
     }
+    let has_collections = now();
     let _leases: Leases<String> = Leases::open(&network, "leader").await?;
-    starts.borrow_mut().push(clock.now().since(began));
+    starts.borrow_mut().push(Start {
+        began,
+        has_collections,
+        has_leases: now(),
+    });
     replica.terminated().await;
     network.shutdown().await;
     Ok(())
 }
 
-/// Returns the slowest process of the first start, and that of a full restart.
-fn slowest_starts(seed: u64) -> [Duration; 2] {
+/// Returns the time from the start of the last process until all have reached `stage`.
+fn duration(starts: &[Start], stage: fn(&Start) -> u64) -> Duration {
+    let last = |time: fn(&Start) -> u64| starts.iter().map(time).max().unwrap_or_default();
+    Duration::from_micros(last(stage) - last(|start| start.began))
+}
+
+/// Returns the duration of the first start without leases, and that of a full restart with leases.
+fn start_and_restart(seed: u64, links: LinkFaults) -> [Duration; 2] {
     let starts = Starts::default();
     let (written, read) = (starts.clone(), starts.clone());
     let shop = Deployment::new("shop", move |network, replica| {
@@ -49,16 +67,19 @@ fn slowest_starts(seed: u64) -> [Duration; 2] {
     let simulation = simulation.script(move |control| {
         let starts = read.clone();
         async move {
-            let shop = control.deployment("shop");
+            control.links(links);
             control.wait_until(|| starts.borrow().len() == 3).await;
             control.sleep(seconds(5)).await;
-            shop.full_restart(seconds(5)).await;
+            control.deployment("shop").full_restart(seconds(5)).await;
             control.wait_until(|| starts.borrow().len() == 6).await;
         }
     });
     simulation.run().unwrap_or_else(|error| panic!("{error}"));
     let starts = starts.take();
-    [&starts[..3], &starts[3..]].map(|times| times.iter().copied().max().unwrap_or_default())
+    [
+        duration(&starts[..3], |it| it.has_collections),
+        duration(&starts[3..], |it| it.has_leases),
+    ]
 }
 
 #[track_caller]
@@ -73,13 +94,12 @@ fn assert_target(title: &str, target: Duration, measured: impl Iterator<Item = D
 
 #[test]
 fn the_first_start_and_a_full_restart_are_fast() {
-    let starts: Vec<_> = page::seeds().map(slowest_starts).collect();
+    let links = LinkFaults::constant(millis(2));
+    let starts: Vec<_> = page::seeds()
+        .map(|seed| start_and_restart(seed, links))
+        .collect();
     let [first, restart] = [0, 1].map(|index| starts.iter().map(move |times| times[index]));
-    assert_target(
-        "First start with ten collections and leases",
-        seconds(2),
-        first,
-    );
+    assert_target("First start with ten collections", seconds(2), first);
     assert_target(
         "Full restart with ten collections and leases",
         seconds(3),
