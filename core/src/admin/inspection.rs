@@ -1,6 +1,6 @@
 //! The answer of a node to peers that inspect it: its groups, its streams, its functions, and the names behind its ids.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,8 @@ pub(crate) enum Message {
     Function(Box<FunctionReport>),
     /// One for each stream of which the node keeps what it has sent.
     History(HistoryReport),
+    /// The name of a voter that has left the catalog.
+    Voter(PeerId, Box<str>),
 }
 
 /// The answer of a node that was inspected. Nothing of it is proved.
@@ -72,6 +74,9 @@ pub struct Inspection {
     pub functions: Vec<FunctionReport>,
     /// What it keeps of the streams that it produces.
     pub histories: Vec<HistoryReport>,
+    /// The names under which it knew voters that have left the catalog, as [`PeerId::short`]
+    /// returns them on that node.
+    pub departed_voters: BTreeMap<PeerId, Box<str>>,
 }
 
 /// What a producer keeps of what it has sent.
@@ -238,7 +243,17 @@ impl Inspected {
         let me = self.discovery.me();
         let named = |tag: &Tag| Some(Message::Tag(*tag, cut(tag.name()?)));
         let tags: Vec<Message> = me.tags().iter().filter_map(named).collect();
-        let groups = self.groups.metrics().into_iter();
+        let groups = self.groups.metrics();
+        let catalog = self.discovery.catalog();
+        let voters = groups.iter().flat_map(|group| {
+            let unreachable = group.status.stalled.as_deref().unwrap_or_default();
+            group.status.voters.iter().chain(unreachable)
+        });
+        let departed = voters.filter(|voter| catalog.get(voter).is_none());
+        let departed: BTreeSet<PeerId> = departed.copied().collect();
+        let departed = departed.into_iter();
+        let departed = departed.map(|voter| Message::Voter(voter, voter.short().into()));
+        let groups = groups.into_iter();
         let groups = groups.map(|group| Message::Group(Box::new(group.into())));
         let streams = self.streams.metrics();
         let kept = |it: &StreamMetrics| {
@@ -263,7 +278,8 @@ impl Inspected {
         let functions = self.functions.metrics().into_iter();
         let functions = functions.map(|it| Message::Function(Box::new(it.into())));
         let all = tags.into_iter().chain(groups).chain(streams).chain(unread);
-        all.chain(functions).chain(histories).take(REPORTS_MAX)
+        let all = all.chain(functions).chain(histories).chain(departed);
+        all.take(REPORTS_MAX)
     }
 }
 
@@ -303,6 +319,7 @@ pub(crate) async fn ask(connections: &Connections, peer: PeerId) -> Result<Inspe
             Some(Message::Unread(report)) => inspection.unread.push(*report),
             Some(Message::Function(report)) => inspection.functions.push(*report),
             Some(Message::History(report)) => inspection.histories.push(report),
+            Some(Message::Voter(id, name)) => drop(inspection.departed_voters.insert(id, name)),
             Some(Message::Ask) | None => break,
         }
     }

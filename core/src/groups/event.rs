@@ -91,11 +91,7 @@ impl GroupEvent {
             }
             consensus::Event::Stalled(stalled) => {
                 let missing: Vec<PeerId> = stalled.missing.iter().map(|it| it.peer).collect();
-                tracing::warn!(
-                    %group,
-                    missing = missing.len(),
-                    "a group has lost its quorum: too many of its voters are silent, and may come back"
-                );
+                tracing::warn!(%group, unreachable = ?missing, "quorum lost");
                 Self::Stalled {
                     generation: stalled.generation,
                     missing,

@@ -158,7 +158,11 @@ impl Plan {
         let is_done = match self.operation {
             Operation::TransferLeadership => !self.peers.contains(&leader),
             Operation::Remove(voter) => !group.voters.contains(&voter),
-            Operation::Resolve(_) => group.members.iter().all(|it| it.conflict.is_none()),
+            // The discarded generation keeps its leader until it has learned the decision.
+            Operation::Resolve(_) => {
+                let leaders = group.members.iter().filter(|it| it.role == "leader");
+                leaders.count() <= 1 && group.members.iter().all(|it| it.conflict.is_none())
+            }
             _ => true,
         };
         let (name, voters) = (&group.name, list(&group.voters));
@@ -376,6 +380,11 @@ mod tests {
             assert!(plan.is_dangerous && plan.peers == [peer(2)]);
             assert!(plan.outcome(&during).is_none() && plan.outcome(&report(true)).is_some());
         }
+        let mut switching = report(true);
+        for member in &mut switching.groups[0].members {
+            member.role = "leader";
+        }
+        assert_eq!(plan(&during, "ab").unwrap().outcome(&switching), None);
         for prefix in ["", "a", "ff"] {
             let error = plan(&during, prefix).unwrap_err();
             assert!(error.contains("ababababab, acacacacac"), "{error}");

@@ -13,6 +13,7 @@ use smalti::runtime::{Clock, DialError, EndpointConfig, Transport};
 use smalti::time::{Duration, Instant, WallTime};
 use smalti::transport::Tuning;
 use smalti::{GroupId, Network, PeerId, QuicRuntime, Random, SecretKey};
+use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -193,7 +194,13 @@ async fn ask(network: &Network, runtime: &QuicRuntime, before: Option<&Asked>) -
             }
         }
     });
-    let answers = join_all(asked).await.into_iter().flatten().collect();
+    let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+    for (voter, name) in answers.values().flat_map(|it| &it.departed_voters) {
+        // A node's own entry is authoritative, and a running node takes precedence for its name.
+        if catalog.get(voter).is_none() {
+            record_node_name(*voter, name, WallTime::default());
+        }
+    }
     Asked {
         at: now,
         catalog,

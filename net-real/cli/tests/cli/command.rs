@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use smalti::collections::{CollectionConfig, Map};
 use smalti::discovery::{Config, Event, PeerAddr};
+use smalti::groups::Storage;
 use smalti::{Network, PeerId, SecretKey, StoreId};
 
 /// The command with nothing in its environment that would configure it.
@@ -686,4 +687,43 @@ fn inspect_shows_the_name_of_a_node_instead_of_its_id() {
 
     let invalid = smalti(&["node", "-n", "named", "--name", "shop 0"]).output();
     assert_eq!(invalid.unwrap().status.code(), Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn inspect_names_the_voters_that_have_shut_down() {
+    let root = std::env::temp_dir().join(format!("smalti-departed-{}", std::process::id()));
+    let mut nodes: Vec<Network> = Vec::new();
+    let mut maps = Vec::new();
+    for name in ["stays", "gone-1", "gone-2"] {
+        let node = Network::builder("departed")
+            .no_auto_bootstrap()
+            .with_name(name)
+            .with_data_dir(root.join(name))
+            .with_addresses(["127.0.0.1:0".parse().unwrap()])
+            .with_bootstrap(nodes.first().map(|node| node.local().addr()))
+            .build();
+        let node = node.await.unwrap();
+        let config = CollectionConfig::default().with_storage(Storage::Durable);
+        let map = Map::<u8, u8>::online_writer_with_config(&node, "prices", config);
+        maps.push(map.await.unwrap());
+        nodes.push(node);
+    }
+    bounded(async {
+        while maps.iter().any(|map| map.status().voters.len() < 3) {
+            nodes[0].clock().sleep(Duration::from_millis(50)).await;
+        }
+        nodes[1].shutdown().await;
+        nodes[2].shutdown().await;
+        maps[0].when().quorum_lost().await;
+    })
+    .await;
+    let bootstrap = nodes[0].local().addr().to_string();
+    let arguments = ["inspect", "-n", "departed", "-b", &bootstrap];
+    let mut command = tokio::process::Command::from(smalti(&arguments));
+    let table = text(&command.args(LISTEN).output().await.unwrap().stdout);
+    for expected in ["quorum lost: cannot reach gone-", "gone-1", "gone-2"] {
+        assert!(table.contains(expected), "{table}");
+    }
+    nodes[0].shutdown().await;
+    std::fs::remove_dir_all(root).unwrap();
 }
