@@ -231,9 +231,10 @@ impl<C: Collection> Writer<C> {
     /// Has a collection that has [lost its quorum](Reader::missing_writers) go on without the missing writers, from the best state
     /// of the writers that this node is connected with.
     ///
-    /// Acknowledged writes that only the missing writers have are lost. Where these are alive and a majority, they go on too:
-    /// the collection exists twice then, and one side loses the [conflict](GroupStatus::conflict) when they meet. So call it only when you know that
-    /// the missing writers do not come back.
+    /// Acknowledged writes that only the missing writers have are lost. If those writers are alive
+    /// and form a majority, both sides accept writes, and one side loses the
+    /// [conflict](GroupStatus::conflict) when they meet. Call this method only if the missing
+    /// writers will not return.
     ///
     /// Returns at once; [`When::generation_changed`] tells when it has happened, on every node. Nothing comes of it while the
     /// collection has its quorum. [`CollectionConfig::with_recover_after`](super::CollectionConfig::with_recover_after) does the

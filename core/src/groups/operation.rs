@@ -15,8 +15,8 @@ pub enum Operation {
     /// The group has lost its quorum, and goes on from what the members have that the node is connected with. **What only the missing voters have is lost.**
     /// See [`Group::recover`](super::Group::recover).
     Recover,
-    /// Keeps this generation of a [conflict](super::GroupStatus::conflict). **The writes of the other
-    /// generation are removed from the group.** See [`Group::resolve`](super::Group::resolve).
+    /// Keeps this generation of a [conflict](super::GroupStatus::conflict). **The writes of the
+    /// other generation are removed.** See [`Group::resolve`](super::Group::resolve).
     Resolve(Generation),
     /// The group has stopped, since the state machine panics at this entry: the node passes it over from its next start on. What is in
     /// the entry is refused; none of it was acknowledged. **Every member must do it.** See

@@ -1,6 +1,8 @@
 //! What a member may say that keeps to no rule: numbers at the edges, entries of all kinds, answers that
 //! nobody honest would give.
 
+mod generations;
+
 use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::{Duration, WallTime};
@@ -8,10 +10,9 @@ use smalti_base::wire::{decode, encode};
 use smalti_consensus::testing::{Packet, peer};
 use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Batch, Certificate, Commands, CommandsBuilder,
-    Configuration, Entry, Envelope, Forced, Generation, Genesis, Hello, Index, Inquiry, Intent,
-    Kept, LastWrite, LeadershipPreference, Manifest, Member, Merge, Message, NodeName, Offer,
-    Owner, Part, Payload, Position, RecoveryPromise, Relay, Remains, Rules, Run, Runs, Seal,
-    Sequence, SessionId, Status, StorageClass, Summary, Term, Terms, Vote, VoteRequest,
+    Configuration, Entry, Envelope, Generation, Genesis, Hello, Index, Inquiry, Intent, Kept,
+    LeadershipPreference, Manifest, Member, Merge, Message, Offer, Owner, Payload, Position, Relay,
+    Rules, Run, Runs, Sequence, SessionId, Status, StorageClass, Term, Terms, Vote, VoteRequest,
     VoterChange, Winner,
 };
 
@@ -420,91 +421,6 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
     fn known_generation(&mut self) -> Generation {
         let ours = self.status.generation.filter(|_| self.chance(2));
         ours.unwrap_or_else(|| self.generation())
-    }
-
-    fn summary(&mut self) -> Box<Summary> {
-        Box::new(Summary {
-            epoch: self.number(1) as u32,
-            is_established: self.chance(2),
-            last_write: self.position(),
-            inherited: self.chance(4).then(|| LastWrite {
-                generation: self.known_generation(),
-                at: self.position(),
-            }),
-            overrules: self.chance(4).then(|| self.known_generation()),
-            ..Summary::empty(self.known_generation())
-        })
-    }
-
-    fn name(&mut self) -> NodeName {
-        NodeName::of(&self.script.below(2).to_string())
-    }
-
-    fn seal(&mut self) -> Seal {
-        Seal {
-            summary: *self.summary(),
-            commands: self.number(3),
-            into: self.known_generation(),
-            at: self.position(),
-        }
-    }
-
-    fn inquiry(&mut self) -> Inquiry {
-        let of = self.known_generation();
-        let round = self.number(1);
-        if self.chance(2) {
-            return Inquiry::Answer {
-                of,
-                round,
-                remains: self.remains(),
-            };
-        }
-        Inquiry::Ask {
-            of,
-            round,
-            floor: self.position(),
-            forced: self.chance(4).then_some(Forced::Operator),
-            promise: self.chance(4).then(|| RecoveryPromise {
-                participants: self.members().into_iter().collect(),
-                gone: self.members().into_iter().collect(),
-            }),
-        }
-    }
-
-    fn remains(&mut self) -> Remains {
-        Remains {
-            goes_on: self.chance(8),
-            has_gone_over: self.chance(8),
-            sealed: self.chance(16).then(|| self.seal()),
-            part: self.chance(2).then(|| Part {
-                last: self.position(),
-                commit: self.position(),
-                has_floor: self.chance(2),
-                voters: self.members(),
-                change: self.change(),
-                named: self.members(),
-                is_observer: self.chance(4),
-            }),
-            knows: self.members(),
-            departed: self.members(),
-            rolled_back: self.members(),
-        }
-    }
-
-    fn merge(&mut self) -> Merge {
-        let round = self.number(1);
-        match self.script.below(4) {
-            0 => Merge::Ask { round },
-            1 => Merge::Resolve {
-                keep: self.known_generation(),
-                discard: self.known_generation(),
-                epoch: self.number(1) as u32,
-            },
-            _ => Merge::Summary {
-                round,
-                summary: self.summary(),
-            },
-        }
     }
 
     fn vote_request(&mut self) -> VoteRequest {

@@ -46,8 +46,7 @@ pub(super) const DISCARDED_WITH_DATA: &str =
 pub(super) const DISCARDED_EARLY: &str =
     "a member discarded a generation of which it had not applied everything";
 pub(super) const CALL_DISCARDED: &str = "a call ended with its generation";
-pub(super) const SEALED_IN_VAIN: &str =
-    "an entry that was to end a generation lay behind commands that made it the heavier one";
+pub(super) const SEALED_IN_VAIN: &str = "a `Sealed` entry did not make the members switch";
 pub(super) const MERGED: &str = "two generations that could both go on became one";
 pub(super) const STALLED: &str = "a group stood still, and it was not proved that it had to";
 pub(super) const RECOVERED: &str = "a group was recovered, by proof";

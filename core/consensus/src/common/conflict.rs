@@ -63,7 +63,7 @@ pub(crate) enum Verdict {
     Stay,
     /// Its members switch to the other generation.
     Switch,
-    /// It rejects commands until an operator resolves the conflict.
+    /// The generation rejects commands until an operator resolves the conflict.
     AwaitOperator,
 }
 
@@ -180,12 +180,12 @@ pub struct Winner {
 /// Whether a generation accepts commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Phase {
-    /// It accepts commands.
+    /// The generation accepts commands.
     #[default]
     Open,
     /// Its members switch to another generation. The seal is lifted if none accepts them.
     Sealed(Seal),
-    /// It keeps its members and its state, and rejects commands until an operator decides.
+    /// The generation keeps its state, and rejects commands until an operator decides.
     Conflicted(Winner),
 }
 

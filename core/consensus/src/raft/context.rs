@@ -39,7 +39,7 @@ pub(crate) struct Peer {
     /// The latest release of the rules that it knows.
     pub(crate) knows: u16,
     pub(crate) pulse: Pulse,
-    /// The time of its last message, or of a later sign of life before it became unresponsive.
+    /// The time of its last message, or a later time at which it was certainly alive.
     pub(crate) heard_at: Instant,
 }
 

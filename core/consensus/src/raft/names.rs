@@ -26,7 +26,7 @@ const DISCONNECTED_MAX: usize = 256;
 struct Holder {
     peer: PeerId,
     started_at: Instant,
-    /// The last sign of life before the current connection.
+    /// The last time at which it was certainly alive, before the current connection.
     heard_at: Instant,
 }
 
@@ -107,7 +107,7 @@ impl Peer {
 }
 
 impl Context {
-    /// Records the last sign of life of a peer whose connection has ended.
+    /// Records when a peer whose connection has ended was last alive.
     pub(crate) fn note_disconnected(
         &mut self,
         now: Instant,

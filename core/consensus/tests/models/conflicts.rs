@@ -11,7 +11,7 @@
 //! - A generation that has lost with writes accepts no commands until an operator keeps it.
 //! - Two generations never wait for an operator because of each other.
 //!
-//! It also checks that fair steps lead to one open generation, or to a conflict that is reported.
+//! Fair steps must lead to one open generation, or to a conflict that is reported.
 
 use std::cmp::Reverse;
 

@@ -76,8 +76,8 @@ struct Bounds {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Rules {
     All,
-    /// Not 1: a seal is valid if the generation lost at any earlier place, such as the last that the leader
-    /// had applied.
+    /// Not 1: a seal is valid if the generation lost at any earlier place, such as the last that
+    /// the leader had applied.
     SealJudgedByLeader,
     /// Not 2: a sealed generation can become established.
     EstablishedBehindSeal,

@@ -1,0 +1,94 @@
+//! Arbitrary messages about conflicts and recoveries.
+
+use smalti_consensus::{
+    Forced, Inquiry, LastWrite, Merge, NodeName, Part, RecoveryPromise, Remains, Seal, Summary,
+};
+
+use super::Liar;
+
+impl Liar<'_, '_, '_> {
+    pub(super) fn summary(&mut self) -> Box<Summary> {
+        Box::new(Summary {
+            epoch: self.number(1) as u32,
+            is_established: self.chance(2),
+            last_write: self.position(),
+            inherited: self.chance(4).then(|| LastWrite {
+                generation: self.known_generation(),
+                at: self.position(),
+            }),
+            overrules: self.chance(4).then(|| self.known_generation()),
+            ..Summary::empty(self.known_generation())
+        })
+    }
+
+    pub(super) fn name(&mut self) -> NodeName {
+        NodeName::of(&self.script.below(2).to_string())
+    }
+
+    pub(super) fn seal(&mut self) -> Seal {
+        Seal {
+            summary: *self.summary(),
+            commands: self.number(3),
+            into: self.known_generation(),
+            at: self.position(),
+        }
+    }
+
+    pub(super) fn inquiry(&mut self) -> Inquiry {
+        let of = self.known_generation();
+        let round = self.number(1);
+        if self.chance(2) {
+            return Inquiry::Answer {
+                of,
+                round,
+                remains: self.remains(),
+            };
+        }
+        Inquiry::Ask {
+            of,
+            round,
+            floor: self.position(),
+            forced: self.chance(4).then_some(Forced::Operator),
+            promise: self.chance(4).then(|| RecoveryPromise {
+                participants: self.members().into_iter().collect(),
+                gone: self.members().into_iter().collect(),
+            }),
+        }
+    }
+
+    pub(super) fn remains(&mut self) -> Remains {
+        Remains {
+            goes_on: self.chance(8),
+            has_gone_over: self.chance(8),
+            sealed: self.chance(16).then(|| self.seal()),
+            part: self.chance(2).then(|| Part {
+                last: self.position(),
+                commit: self.position(),
+                has_floor: self.chance(2),
+                voters: self.members(),
+                change: self.change(),
+                named: self.members(),
+                is_observer: self.chance(4),
+            }),
+            knows: self.members(),
+            departed: self.members(),
+            rolled_back: self.members(),
+        }
+    }
+
+    pub(super) fn merge(&mut self) -> Merge {
+        let round = self.number(1);
+        match self.script.below(4) {
+            0 => Merge::Ask { round },
+            1 => Merge::Resolve {
+                keep: self.known_generation(),
+                discard: self.known_generation(),
+                epoch: self.number(1) as u32,
+            },
+            _ => Merge::Summary {
+                round,
+                summary: self.summary(),
+            },
+        }
+    }
+}
