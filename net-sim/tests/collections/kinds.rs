@@ -222,7 +222,7 @@ fn who_awaits_a_value_is_told_once_it_is_written() {
     let simulation = Simulation::new(116)
         .service("a", |network| async move {
             let once = Once::<u64>::online_writer(&network, ID).await?;
-            tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+            tokio::time::sleep(Duration::from_secs(5)).await;
             assert!(once.is_empty());
             once.write(7).await?.expect("nobody else writes");
             stay(once).await
