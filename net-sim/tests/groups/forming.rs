@@ -72,7 +72,10 @@ fn many_commands_are_executed_in_their_order() {
         .fold(Simulation::new(3), |simulation, name| {
             simulation.host(name, move |network| async move {
                 let group = join(&network).await?;
-                group.when().online().await;
+                // The creator could otherwise finish and exit before the others have joined.
+                while group.status().voters.len() < HOSTS.len() {
+                    group.when().committed().await;
+                }
                 if name == "a" {
                     let line = |number| Line {
                         host: "a".to_owned(),
