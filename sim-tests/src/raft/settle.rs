@@ -461,6 +461,12 @@ fn merged(
         world.run_until(world.now() + LOOK_EVERY);
         living = survivors(world, broken);
     }
+    // A loser has no quorum once its voters have switched, but its other members still follow.
+    let by = world.now() + world.environment().config().election_timeout * TIMEOUTS;
+    while living.len() > 1 && world.now() < by {
+        world.run_until(world.now() + LOOK_EVERY);
+        living = survivors(world, broken);
+    }
     let (environment, _) = world.environment_mut();
     environment.coverage.reach(rare::MERGED);
     Ok(living)
