@@ -57,7 +57,7 @@ async fn follow(network: &Network) {
                 tracing::info!(peer = %id.short(), %id, ?addresses, "peer joined");
             }
             Ok(Some(Event::PeerDeparted(peer))) => {
-                tracing::info!(peer = %peer.short(), "peer left")
+                tracing::info!(peer = %peer.short(), "peer left");
             }
             Ok(Some(Event::DuplicateIdentity { addresses, .. })) => tracing::error!(
                 ?addresses,

@@ -48,6 +48,7 @@ mod tests {
             let identity = Identity {
                 network: NetworkId::from("test"),
                 secret_key: SecretKey::from(name),
+                name: None,
                 incarnation: Incarnation::from_bytes([9; 16]),
                 addresses: vec![([10, 0, 0, 9], 9).into()],
                 wall: WallTime::from_micros(1),

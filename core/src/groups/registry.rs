@@ -11,7 +11,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::{Generation, Position, bonds};
-use smalti_discovery::{Catalog, GroupInfo, LocalChange, Selection};
+use smalti_discovery::{Catalog, GroupInfo, LocalChange, PeerEntry, Selection};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -440,7 +440,7 @@ impl Groups {
                 .any(|group| members.contains_key(group))
         });
         // A peer in the catalog is in few groups, but this node may be in many.
-        let groups = fellows.peers().flat_map(|entry| entry.groups());
+        let groups = fellows.peers().flat_map(PeerEntry::groups);
         let advertised = groups.filter_map(|(group, info)| info.generation.map(|_| *group));
         let advertised: BTreeSet<GroupId> = advertised.collect();
         for (group, membership) in &mut *members {

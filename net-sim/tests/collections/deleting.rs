@@ -55,7 +55,7 @@ impl Hosts {
 
     async fn fill(&self, control: &Control) {
         self.open_with(control, &OLD, 0).await;
-        self.map("a").insert(1, 1).await.unwrap();
+        self.map("a").insert(1, 1).await.expect("the map is online");
         self.open_with(control, &OLD, 1).await;
     }
 

@@ -169,10 +169,11 @@ fn run(
         .without_tokio_timers()
         .without_bootstrap();
     let mut simulation = simulation.duration(Duration::from_secs(400));
+    let consensus = Rc::new(consensus);
     for &host in hosts {
         let (nodes, consensus) = (nodes.clone(), consensus.clone());
         simulation = simulation.host_on_runtime(host, move |it| {
-            node(it, host, nodes.clone(), consensus.clone())
+            node(it, host, nodes.clone(), ConsensusConfig::clone(&consensus))
         });
     }
     let simulation = simulation.script(move |control| {
@@ -273,7 +274,10 @@ fn keeps_its_state_if_the_backup_fails(consensus: ConsensusConfig) -> bool {
         let applied = || nodes.get("a").status.as_ref().map(|it| it.applied);
         let before = applied();
         let keep = Request::Resolve(nodes.generation("old"));
-        nodes.request(control, "old", keep).await.unwrap();
+        nodes
+            .request(control, "old", keep)
+            .await
+            .expect("there is a conflict");
         control.wait_until(|| applied() > before).await;
         control.partition("old", "a");
         control.sleep(Duration::from_secs(2)).await;
@@ -322,7 +326,10 @@ async fn old_disks_return(control: &Control, nodes: &Nodes, late: Range<u32>) {
     control.repair_all();
     let is_stalled = || nodes.is("c", |it| it.stalled.is_some());
     control.wait_until(is_stalled).await;
-    nodes.request(control, "c", Request::Recover).await.unwrap();
+    nodes
+        .request(control, "c", Request::Recover)
+        .await
+        .expect("the node is running");
     nodes.insert(control, "c", 10..12).await;
     (*nodes.get("a"), *nodes.get("b")) = Default::default();
     control.restart(["a", "b"]);

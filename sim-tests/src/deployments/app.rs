@@ -105,8 +105,10 @@ pub(super) async fn run(
     replica.set_ready(false);
     let mut maps = Vec::new();
     for (group, storage) in setup.groups.iter().enumerate() {
-        let mut consensus = ConsensusConfig::default();
-        consensus.mutant = setup.mutant;
+        let consensus = ConsensusConfig {
+            mutant: setup.mutant,
+            ..ConsensusConfig::default()
+        };
         let mut config = CollectionConfig::default()
             .with_consensus_config(consensus)
             .with_storage(*storage);
@@ -144,7 +146,7 @@ pub(super) async fn run(
             job = queue.recv() => drop(job.map(spawn_local)),
         }
     }
-    writers.iter().for_each(|writer| writer.abort());
+    writers.iter().for_each(tokio::task::JoinHandle::abort);
     network.shutdown().await;
     Ok(())
 }

@@ -92,7 +92,7 @@ impl Cluster {
                             .await?;
                     }
                     Remedy::Resolve => {
-                        map.resolve(status.conflict.ok_or("there is no conflict")?.active)?
+                        map.resolve(status.conflict.ok_or("there is no conflict")?.active)?;
                     }
                 }
                 Ok(())

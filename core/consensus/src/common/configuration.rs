@@ -47,10 +47,9 @@ impl VoterChange {
         voters: impl Iterator<Item = &'a Member> + Clone,
         agrees: impl Fn(&Member) -> bool,
     ) -> bool {
-        [&self.incoming, &self.outgoing].iter().all(|excluded| {
-            let half = voters.clone().filter(|voter| !excluded.contains(voter));
-            is_majority(half, &agrees)
-        })
+        let old = voters.clone().filter(|it| !self.incoming.contains(it));
+        let new = voters.filter(|it| !self.outgoing.contains(it));
+        is_majority(old, &agrees) && is_majority(new, &agrees)
     }
 
     /// Returns the size of the largest set.

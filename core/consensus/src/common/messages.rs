@@ -215,6 +215,7 @@ pub enum Message {
 
 /// What is said of a generation that has no leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a message boxes the inquiry")]
 pub enum Inquiry {
     /// Asks what is left of it.
     Ask {

@@ -273,9 +273,10 @@ impl Peers {
         let mut wanted = self.update_list(now);
         // Another node may list this one, so the local registrar always records this node's claims.
         wanted.insert(self.config.local);
-        let unwanted = self.links.extract_if(.., |peer, _| !wanted.contains(peer));
+        let unwanted = self.links.keys().filter(|peer| !wanted.contains(peer));
         self.outputs
-            .extend(unwanted.map(|(peer, _)| Output::Disconnect(peer)));
+            .extend(unwanted.copied().map(Output::Disconnect));
+        self.links.retain(|peer, _| wanted.contains(peer));
         for peer in wanted {
             let link = self.links.entry(peer).or_insert(Link::Down(Down::new(now)));
             if let Link::Down(down) = link

@@ -275,10 +275,12 @@ impl Registrar {
         if self.table.len() < TABLE_MAX || self.table.contains_key(&group) {
             return true;
         }
-        let mut deleted = self.table.extract_if(.., |_, it| it.has_only_tombstones());
-        let evicted = deleted.next().map(|(group, _)| group);
+        let deleted = self.table.iter().find(|(_, it)| it.has_only_tombstones());
+        let evicted = deleted.map(|(group, _)| *group);
         self.dirty.extend(evicted);
-        evicted.is_some()
+        evicted
+            .and_then(|group| self.table.remove(&group))
+            .is_some()
     }
 
     fn insert(&mut self, group: GroupId, peer: PeerId, slot: Slot) {

@@ -232,7 +232,7 @@ impl Agreed {
                 }
             }
             Payload::Sealed { .. } | Payload::Reopened { .. } | Payload::Resolved { .. } => {
-                self.merging.commit(entry)
+                self.merging.commit(entry);
             }
             Payload::Established | Payload::SharedName(_) => {}
             Payload::Blank

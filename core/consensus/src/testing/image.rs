@@ -157,7 +157,7 @@ impl Image {
             match &entry.payload {
                 Payload::Genesis(_) => voters = 1,
                 Payload::Configuration(configuration) => {
-                    voters = configuration.old_voters().count()
+                    voters = configuration.old_voters().count();
                 }
                 _ => {}
             }

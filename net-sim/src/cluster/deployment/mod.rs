@@ -64,9 +64,11 @@ pub struct Deployment {
     /// The DNS names of the bootstrap peers.
     bootstrap: Vec<String>,
     has_disks: bool,
-    configure: Box<dyn Fn(NetworkBuilder, &Replica) -> NetworkBuilder>,
+    configure: Configure,
     app: Box<dyn Fn(Network, Replica) -> LocalFuture<AppResult>>,
 }
+
+type Configure = Box<dyn Fn(NetworkBuilder, &Replica) -> NetworkBuilder>;
 
 /// The settings that the orchestrator and the DNS server require.
 #[derive(Clone)]

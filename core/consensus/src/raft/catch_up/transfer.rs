@@ -45,6 +45,7 @@ enum Stage {
 
 /// How it goes on.
 #[derive(Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "the value is never stored")]
 pub(crate) enum Step {
     /// Answers are awaited.
     Wait,

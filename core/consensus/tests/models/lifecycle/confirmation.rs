@@ -78,7 +78,7 @@ impl Confirmation {
             // The attempt of a failed node certainly expires, and that of a slow node may.
             let has_ended = node.phase == Phase::Ended;
             steps.add(("expire", i, p), has_ended, |next| {
-                next.peers[p].attempt = None
+                next.peers[p].attempt = None;
             });
         }
         if node.phase == Phase::Unconfirmed {
@@ -92,7 +92,7 @@ impl Confirmation {
         }
         if node.phase == Phase::Ended && peer.registrations & bit(i) != 0 {
             steps.fair(("unregister", i, p), |next| {
-                next.peers[p].registrations &= !bit(i)
+                next.peers[p].registrations &= !bit(i);
             });
         }
     }

@@ -55,8 +55,12 @@ impl<S: Copy, A> Steps<'_, S, A> {
     }
 }
 
-fn run(model: &impl Model) -> Report {
-    let report = search(model, STATES_MAX);
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "tests build each model inline"
+)]
+fn run(model: impl Model) -> Report {
+    let report = search(&model, STATES_MAX);
     let test = std::thread::current();
     println!(
         "{}: {} states",
@@ -69,13 +73,13 @@ fn run(model: &impl Model) -> Report {
 /// Asserts that an exhaustive search finds neither a broken rule nor a stuck state.
 #[track_caller]
 fn holds(model: impl Model) {
-    run(&model).assert_sound();
+    run(model).assert_sound();
 }
 
 /// Asserts that the search finds a state that breaks `rule`.
 #[track_caller]
 fn breaks(rule: &str, model: impl Model) {
-    let report = run(&model);
+    let report = run(model);
     let broken = report.broken.as_ref().map(|broken| broken.rule);
     assert_eq!(broken, Some(rule), "{report}");
 }
@@ -83,6 +87,6 @@ fn breaks(rule: &str, model: impl Model) {
 /// Asserts that the search finds a state from which no goal can be reached.
 #[track_caller]
 fn gets_stuck(model: impl Model) {
-    let report = run(&model);
+    let report = run(model);
     assert!(report.complete && report.stuck > 0, "{report}");
 }

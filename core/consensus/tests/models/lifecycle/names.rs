@@ -93,7 +93,7 @@ impl Model for Names {
             steps.fair(("start", i), |next| next.voters[i].namesake = namesake);
             if !voter.has_ended && voter.namesake != Namesake::None {
                 steps.fair(("hear", i), |next| {
-                    next.voters[i].namesake = Namesake::Concurrent
+                    next.voters[i].namesake = Namesake::Concurrent;
                 });
             }
         }
