@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{HostAddr, PeerAddr};
+use tokio::sync::Notify;
 
 /// Addresses kept for one peer of each origin.
 const ADDRESSES_PER_PEER_MAX: usize = 8;
@@ -16,7 +17,10 @@ const PEERS_MAX: usize = 65_536;
 
 /// Where peers were last known to be, by what they say and by what was seen.
 #[derive(Default)]
-pub(crate) struct AddressBook(Mutex<BTreeMap<PeerId, Known>>);
+pub(crate) struct AddressBook {
+    peers: Mutex<BTreeMap<PeerId, Known>>,
+    changed: Notify,
+}
 
 #[derive(Default)]
 struct Known {
@@ -84,6 +88,23 @@ impl AddressBook {
         addresses
     }
 
+    /// Waits until `peer` has addresses for which `is_new` holds, and returns them.
+    pub(crate) async fn new_addresses(
+        &self,
+        peer: PeerId,
+        is_new: impl Fn(&SocketAddr) -> bool,
+    ) -> Vec<SocketAddr> {
+        loop {
+            let changed = self.changed.notified();
+            let mut addresses = self.addresses(peer);
+            addresses.retain(&is_new);
+            if !addresses.is_empty() {
+                return addresses;
+            }
+            changed.await;
+        }
+    }
+
     /// The names of hosts where `peer` may be too.
     pub(crate) fn hosts(&self, peer: PeerId) -> Vec<HostAddr> {
         let book = self.lock();
@@ -98,10 +119,12 @@ impl AddressBook {
             book.pop_first();
         }
         change(book.entry(peer).or_default());
+        drop(book);
+        self.changed.notify_waiters();
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, Known>> {
-        self.0.lock().ignore_poison()
+        self.peers.lock().ignore_poison()
     }
 }
 

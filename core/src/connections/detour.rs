@@ -48,8 +48,37 @@ impl Connections {
         Some(straight.map_or(WayTo::Relayed, WayTo::At))
     }
 
+    /// Dials `peer` at its known addresses, and also at the first ones that become known meanwhile.
+    ///
+    /// All callers share one dial. Without the second part, a peer that has restarted at a new
+    /// address would be unreachable until the dial to its old address has timed out.
+    pub(super) async fn connect_to_current_address(
+        &self,
+        peer: PeerId,
+        protocol: Alpn,
+    ) -> Result<Arc<dyn Connection>, LinkError> {
+        let known = self.0.addresses.addresses(peer);
+        let is_new = |address: &SocketAddr| !known.contains(address) && !is_made_up(address);
+        let mut first = pin!(self.connect_by_any_way(peer, protocol));
+        let moved = crate::select! {
+            connected = first.as_mut() => return connected,
+            moved = self.0.addresses.new_addresses(peer, is_new) => moved,
+        };
+        let mut second = pin!(self.connect(Some(peer), moved, &[], protocol));
+        crate::select! {
+            connected = first.as_mut() => match connected {
+                Err(_) => second.await,
+                connected => connected,
+            },
+            connected = second.as_mut() => match connected {
+                Err(_) => first.await,
+                connected => connected,
+            },
+        }
+    }
+
     /// Dials `peer` where it is, and through a relay where that takes long or fails.
-    pub(super) async fn connect_by_any_way(
+    async fn connect_by_any_way(
         &self,
         peer: PeerId,
         protocol: Alpn,

@@ -267,7 +267,7 @@ impl Connections {
     }
 
     async fn dial_and_admit(&self, peer: PeerId, protocol: Alpn) -> Result<(), LinkError> {
-        let connection = self.connect_by_any_way(peer, protocol).await?;
+        let connection = self.connect_to_current_address(peer, protocol).await?;
         self.admit(connection).await
     }
 

@@ -238,6 +238,13 @@ impl Host for Worker {
                 .then_some(Input::SyncClosed { session, cause }),
             Event::Rtt { peer, sample } => Some(Input::Rtt { peer, sample }),
             Event::Request { command, reply } => {
+                if let Command::Dial(peers) = &command {
+                    // The machine does not dial a peer twice, but a dial in progress can use the
+                    // address. An unsigned address must not replace those in the catalog.
+                    let catalog = self.catalog.borrow();
+                    let unknown = peers.iter().filter(|peer| catalog.get(&peer.id).is_none());
+                    unknown.for_each(|peer| self.connections.addresses().learn(peer));
+                }
                 self.requests += 1;
                 let request = RequestId(self.requests);
                 self.replies.insert(request, reply);

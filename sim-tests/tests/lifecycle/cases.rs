@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use smalti_sim_tests::deployments::Operation::{
-    Crash, CrashLoop, FirstStart, Idle, LeaveWhileOneIsDown, PartitionedStart, SurgeUpdate,
+    Crash, CrashLoop, FirstStart, FullRestart, Idle, LeaveWhileOneIsDown, PartitionedStart,
+    SurgeUpdate,
 };
 use smalti_sim_tests::deployments::{Cluster, Layout, Limit, Remedy, Setup};
 
@@ -48,6 +49,18 @@ fn durable_nodes_without_a_list_start_together() {
             cluster.perform(&FirstStart).await?;
             cluster.perform(&Idle(seconds(2))).await
         });
+    }
+}
+
+#[test]
+fn durable_nodes_without_a_list_do_not_wait_for_their_old_addresses() {
+    for seed in 0..2 {
+        let measured = run(seed, &defaults(Layout::Mdns, durable()), async |cluster| {
+            cluster.perform(&FirstStart).await?;
+            cluster.perform(&Idle(seconds(15))).await?;
+            cluster.perform(&FullRestart(seconds(1))).await
+        });
+        assert!(measured[0].outage < seconds(4), "{measured:?}");
     }
 }
 
