@@ -211,6 +211,10 @@ impl Group {
             // Beyond the term of the leader that has found it out: what the store has forgotten it has forgotten for all.
             self.raft.note_rolled_back(heard.sender);
         }
+        let is_own = heard.generation.is_some() && heard.generation == self.raft.generation();
+        if is_new_run && is_own && hello.leader.is_none() {
+            self.raft.on_peer_without_leader(&mut self.ctx, now);
+        }
         true
     }
 

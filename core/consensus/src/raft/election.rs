@@ -43,6 +43,22 @@ impl Raft {
         }
     }
 
+    /// Starts an election soon, because a member that has just connected knows no leader either.
+    ///
+    /// After a full restart, each durable group would otherwise wait for a whole election timeout,
+    /// and groups that are opened in sequence would add up these waits. The election begins with a
+    /// pre-vote, so it cannot depose a leader that neither member has reached yet.
+    pub(crate) fn on_peer_without_leader(&mut self, ctx: &mut Context, now: Instant) {
+        let is_waiting = self.leader.is_none() && !matches!(self.state, State::Candidate(_));
+        if is_waiting && ctx.disk.is_kept() && self.preference == LeadershipPreference::Normal {
+            let interval = self.config.heartbeat_interval;
+            let soon = ctx.jittered(interval / 20, interval / 5);
+            // A round that fails is repeated with a backoff, instead of after the timeout.
+            self.rounds = Some(0);
+            self.election_at = self.election_at.min(now + soon);
+        }
+    }
+
     /// Does what is to be done where the time to wait for a leader is over, and says whether it is. `may_stand`: the member is bound
     /// by nothing to stay out of it.
     pub(crate) fn election_due(

@@ -58,6 +58,7 @@ scripts! {
     }
     election {
         a_dead_leader_is_replaced
+        a_full_restart_elects_a_leader_without_a_timeout
         a_group_that_sleeps_wakes_with_the_next_command
         a_late_timeout_now_is_ignored
         a_leader_that_dies_with_an_uncommitted_tail_is_replaced
