@@ -10,7 +10,7 @@ use super::state::{HostState, RunState};
 use super::stores::DiskImage;
 use crate::time::{EPOCH, NodeClock, SimTime};
 
-/// The hosts of a run that has ended: their disks, their keys and their time of day. Any number of seeds go on from it, on any thread, and none of them
+/// The hosts of a run that has ended: their disks, the keys on those disks, and their time of day. Any number of seeds go on from it, on any thread, and none of them
 /// pays for the run again. A clone is cheap.
 ///
 /// The hosts have lost their power, all in the same instant. What they had made durable is there, such as a [durable](smalti_core::groups::Storage::Durable)

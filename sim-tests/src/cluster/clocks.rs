@@ -125,8 +125,10 @@ impl Scenario for Clocks {
             Findings::default(),
         );
         let limit = STARTS_WITHIN + WRONG_MAX + SET_WITHIN + DOWN_MAX + STAYS;
+        // After a restart, the entry of a node must replace one that the same key has signed.
         let simulation = Simulation::new(seed)
             .without_tokio_timers()
+            .with_stable_keys()
             .duration(limit + config.announce_interval * 4);
         let simulation = catalogs.add_hosts(simulation, &config);
         let noted = findings.clone();

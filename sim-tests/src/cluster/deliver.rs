@@ -60,8 +60,10 @@ impl Scenario for Deliver {
             format!("{producers} producers, a reading each {pace:?} from each"),
         ];
         let (board, findings) = (Board::new(pace), Findings::default());
+        // The checker follows the runs of each producer by its node id.
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
+            .with_stable_keys()
             .faults(plan)
             .faults_until(TROUBLE)
             .duration(TROUBLE + CALMS_DOWN + SUBSCRIBES_WITHIN + ARRIVES_WITHIN * 2);

@@ -128,8 +128,10 @@ impl Scenario for StreamsChaos {
         let findings = Findings::default();
         let board = Board::new(setup.clone(), findings.clone());
         let short_lived = ShortLived::new(&setup, &streams, findings.clone());
+        // The checker follows the runs of each producer by its node id.
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
+            .with_stable_keys()
             .faults(plan)
             .faults_until(TROUBLE)
             .duration(
