@@ -167,6 +167,12 @@ impl Raft {
             self.persist_hard_state(ctx);
             self.await_leader(ctx, now);
         }
+        if !is_granted && request.term == self.term {
+            // The candidate may win this term without this vote. An election for the next term
+            // would depose it, and could then fail because of the entries that it has appended.
+            let decided_at = now + self.config.heartbeat_interval / 5;
+            self.election_at = self.election_at.max(decided_at);
+        }
         if is_granted && pre {
             self.give_way(ctx, candidate, request.last);
         }

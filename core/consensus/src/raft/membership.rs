@@ -12,7 +12,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::context::{Context, Pulse};
 use super::leading::Leading;
-use super::progress::Progress;
+use super::progress::{Pace, Progress};
 use super::state::{Raft, State};
 use super::target::{Contender, Rank, target};
 use crate::common::is_majority;
@@ -363,6 +363,12 @@ impl Raft {
         for (member, intent) in waiting {
             let votes = self.configuration().is_voter(&member);
             let is_done = match intent {
+                // A member ignores the notification until it has received an append, and would then
+                // have to wait for the next heartbeat.
+                Intent::Starting if votes && self.is_probing(&member) => {
+                    awaits_replies = true;
+                    false
+                }
                 Intent::Starting if votes => is_stable,
                 Intent::Starting => {
                     let is_spare = self.is_spare(&member) && is_settled;
@@ -387,6 +393,12 @@ impl Raft {
             }
         }
         awaits_replies
+    }
+
+    /// Returns whether the leader is still probing the log of `member`.
+    fn is_probing(&self, member: &Member) -> bool {
+        let progress = self.leading().and_then(|it| it.progress.get(member));
+        progress.is_some_and(|it| matches!(it.pace, Pace::Probe { .. }))
     }
 
     /// Returns whether a learner is caught up, and all voters have replied since it started. The
