@@ -71,6 +71,11 @@ impl Scenario for Churn {
             .faults(plan)
             .faults_until(TROUBLE)
             .duration(TROUBLE + agrees_within(&config) + STAYS * 2);
+        // Only a node that retains its key can replace its own entry after a restart.
+        let simulation = match seed % 2 {
+            0 => simulation.with_stable_keys(),
+            _ => simulation,
+        };
         let simulation = catalogs.add_hosts(simulation, &config);
         let noted = findings.clone();
         let simulation = simulation.script(move |control| {

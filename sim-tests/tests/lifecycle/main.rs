@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::groups::Storage;
-use smalti_sim::SimulatedTime;
+use smalti_sim::{SimulatedTime, Simulation};
 use smalti_sim_tests::deployments::{Cluster, Layout, Setup};
 use tracing_subscriber::EnvFilter;
 
@@ -54,7 +54,18 @@ fn hosts(ordinals: impl IntoIterator<Item = usize>) -> Vec<String> {
         .collect()
 }
 
-/// Runs `script` and returns its result. `RUST_LOG` enables the log of the nodes.
+/// Runs `simulation`. `RUST_LOG` enables the log of the nodes.
+fn run_with_log(simulation: &Simulation) -> Result<(), String> {
+    let log = tracing_subscriber::fmt()
+        .with_timer(SimulatedTime)
+        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| "off".into()))
+        .with_ansi(false)
+        .with_test_writer();
+    let report = tracing::subscriber::with_default(log.finish(), || simulation.run());
+    report.map(drop).map_err(|error| error.to_string())
+}
+
+/// Runs `script` and returns its result.
 #[track_caller]
 fn run<T: 'static>(
     seed: u64,
@@ -67,14 +78,8 @@ fn run<T: 'static>(
         let slot = slot.clone();
         async move { drop(slot.replace(Some(script(&cluster).await))) }
     });
-    let log = tracing_subscriber::fmt()
-        .with_timer(SimulatedTime)
-        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| "off".into()))
-        .with_ansi(false)
-        .with_test_writer();
-    let report = tracing::subscriber::with_default(log.finish(), || simulation.run());
-    let outcome = report.map_err(|error| error.to_string());
-    match outcome.and_then(|_| result.take().expect("the script has ended")) {
+    let outcome = run_with_log(&simulation);
+    match outcome.and_then(|()| result.take().expect("the script has ended")) {
         Ok(value) => value,
         Err(error) => panic!("seed {seed} of {setup:?}: {error}"),
     }

@@ -13,7 +13,7 @@ use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Deployment, Replica, Simulation};
 use smalti_sim_tests::deployments::{Operation, Setup};
 
-use crate::{durable, millis, page, run, seconds};
+use crate::{durable, millis, page, run, run_with_log, seconds};
 
 /// The wall-clock times of one process. The clocks of all hosts agree.
 #[derive(Clone, Copy)]
@@ -74,7 +74,7 @@ fn start_and_restart(seed: u64, links: LinkFaults) -> [Duration; 2] {
             control.wait_until(|| starts.borrow().len() == 6).await;
         }
     });
-    simulation.run().unwrap_or_else(|error| panic!("{error}"));
+    run_with_log(&simulation).unwrap_or_else(|error| panic!("{error}"));
     let starts = starts.take();
     [
         duration(&starts[..3], |it| it.has_collections),
