@@ -18,6 +18,7 @@ use super::view::GroupStatus;
 ///
 /// # Examples
 /// ```
+/// # use smalti_core as smalti;
 /// # fn report(network: &smalti::Network) {
 /// for group in network.metrics().read().groups {
 ///     if let Some(reason) = &group.unavailable {

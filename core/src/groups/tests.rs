@@ -405,17 +405,18 @@ fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
         let joined = builder.with_consensus_config(config.clone()).join();
         (runtime.run(joined).unwrap(), shown)
     };
-    let (group, _) = join();
-    for _ in 0..10 {
+    let (mut group, _) = join();
+    // The number of entries above the snapshot differs between the rounds.
+    for acknowledged in 1..=8 {
         runtime.run(group.execute(1)).unwrap();
+        drop(group);
+        assert!(runtime.run_without("", pending::<()>()).is_none());
+        let shown;
+        (group, shown) = join();
+        runtime.run(group.when().online());
+        // A query would wait until the node has applied the remaining entries.
+        assert_eq!(shown.load(Ordering::Relaxed), acknowledged);
     }
-    drop(group);
-    assert!(runtime.run_without("", pending::<()>()).is_none());
-    let (group, shown) = join();
-    runtime.run(group.when().online());
-    // A query would come after what the node still has to apply.
-    let shown = shown.load(Ordering::Relaxed);
-    assert_eq!(shown, 10, "less than was acknowledged before the restart");
 }
 
 #[test]

@@ -32,6 +32,11 @@ use crate::history::{ClientId, History};
 ///     calls.call(Op::Put(number), put).await?;
 ///     let get = async { map.strong().await.map(|contents| contents.get(&1).copied()) };
 ///     calls.call(Op::Get, get).await?;
+///     // An in-memory map ends with its last member, so both nodes stay until both are done.
+///     map.insert(10 + number as u8, 0).await?;
+///     while map.len() < 3 {
+///         smalti_sim::sleep(std::time::Duration::from_millis(100)).await;
+///     }
 ///     Ok(())
 /// }
 ///

@@ -42,6 +42,8 @@ fn nodes_find_each_other_again_after_whatever_went_wrong() {
             .fold(Simulation::new(seed), |simulation, number| {
                 simulation.service(&format!("node-{number}"), |network| sees(network, 3))
             })
+            // The catalog would otherwise list both ids of a restarted node for five minutes.
+            .with_stable_keys()
             .faults(FaultPlan { spared: 1, ..plan })
             .faults_until(Duration::from_secs(30))
             .script(|control| async move {
