@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use im::OrdMap;
 use im::ordmap::DiffItem;
-use smalti_base::id::PeerId;
+use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
 
 use super::entry::{EntryVersion, PeerEntry, Status, VerifiedEntry};
@@ -116,6 +116,14 @@ impl Catalog {
     pub fn get_signed(&self, peer: &PeerId) -> Option<&VerifiedEntry> {
         let record = self.signed.get(peer)?;
         self.is_visible(&record.entry).then_some(&record.entry)
+    }
+
+    /// Returns the incarnation in which `peer` has announced its departure, if it has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn departure_of(&self, peer: &PeerId) -> Option<Incarnation> {
+        let entry = &self.signed.get(peer)?.entry;
+        entry.is_departed().then_some(entry.incarnation)
     }
 
     /// What this node says of itself.

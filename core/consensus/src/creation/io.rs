@@ -98,6 +98,8 @@ pub enum Input {
     Request(PeerId, Request),
     /// The link from a client is lost.
     SessionClosed(PeerId),
+    /// This run of a node has announced its departure from the network.
+    Departed(PeerId, Incarnation),
     /// The oldest nodes without a bootstrap list, oldest first, including this one. The first such
     /// input marks the end of the search for other nodes.
     Unlisted(Vec<PeerId>),

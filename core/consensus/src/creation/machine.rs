@@ -293,6 +293,7 @@ impl Machine for Bootstrap {
                 self.pending.append(&mut self.registrar.outputs);
             }
             Input::SessionClosed(peer) => self.registrar.close(peer),
+            Input::Departed(peer, incarnation) => self.registrar.departed(now, peer, incarnation),
             Input::Unlisted(peers) => self.peers.unlisted = Some(peers),
             Input::CatalogSynced => self.peers.has_catalog = true,
             Input::Saved => self.registrar.saved(),

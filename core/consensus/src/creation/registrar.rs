@@ -6,13 +6,13 @@ use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::LINK_TIMEOUT;
 use super::io::{Config, Output};
 use super::messages::{
     Export, Obstacle, Reply, Row, Stage, Statement, Status, Stored, ToClient, ToRegistrar, View,
 };
 use super::proof::GENERATIONS_MAX;
 use super::table::{Entry, Moment, Slot};
+use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
 use crate::Claim;
 
 /// The maximum number of groups of one client.
@@ -49,6 +49,8 @@ pub(super) struct Registrar {
     status: Status,
     sessions: BTreeMap<PeerId, Session>,
     table: BTreeMap<GroupId, Entry>,
+    /// The runs that have recently left the network. Their rows are not imported.
+    departed: BTreeMap<PeerId, (Incarnation, Instant)>,
     /// An upper bound of the number of rows, which each sweep makes exact.
     rows: usize,
     /// The source of versions.
@@ -86,6 +88,7 @@ impl Registrar {
             status: Status::default(),
             sessions: BTreeMap::new(),
             table: BTreeMap::new(),
+            departed: BTreeMap::new(),
             rows: 0,
             counter: 0,
             synced_at: 0,
@@ -205,6 +208,31 @@ impl Registrar {
             if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
                 slot.heard = Some(Moment::new(session.heard_at, Duration::ZERO));
                 self.dirty.insert(group);
+                self.sweep_soon(session.heard_at);
+            }
+        }
+    }
+
+    /// Schedules a sweep for the time at which a successor can replace a row. A row that is still
+    /// on the disk at a restart expires only after the full failure timeout.
+    fn sweep_soon(&mut self, heard_at: Instant) {
+        self.sweep_at = self.sweep_at.min(heard_at + LINK_TIMEOUT);
+    }
+
+    /// Removes the rows of a run that has left the network.
+    ///
+    /// A node sends leave messages only to its current registrars. A registrar that has imported
+    /// the rows in its first sync would otherwise retain them until they expire.
+    pub(super) fn departed(&mut self, now: Instant, peer: PeerId, incarnation: Incarnation) {
+        if self.departed.len() >= TABLE_MAX {
+            self.departed.pop_first();
+        }
+        self.departed.insert(peer, (incarnation, now));
+        for (group, entry) in &mut self.table {
+            let slot = entry.slots.get(&peer);
+            if slot.is_some_and(|slot| slot.row.incarnation == incarnation) {
+                entry.slots.remove(&peer);
+                self.dirty.insert(*group);
             }
         }
     }
@@ -354,6 +382,7 @@ impl Registrar {
                         started: None,
                     };
                     self.insert(group, peer, slot);
+                    self.sweep_soon(now);
                 }
             }
         }
@@ -377,7 +406,9 @@ impl Registrar {
             _ => false,
         };
         let slot = self.table.get(&group).and_then(|it| it.slots.get(&peer));
+        let departed = self.departed.get(&peer);
         has_restarted
+            || departed.is_some_and(|(incarnation, _)| *incarnation == row.incarnation)
             || slot.is_some_and(|it| {
                 it.row.incarnation == row.incarnation && it.row.sequence >= row.sequence
             })
@@ -395,14 +426,21 @@ impl Registrar {
         }
         self.dirty.extend(&self.contended);
         if now >= self.sweep_at {
-            self.sweep_at = now + SWEEP_INTERVAL;
+            let slots = self.table.values().flat_map(|entry| entry.slots.values());
+            let mut silences = slots.filter_map(|slot| Some(slot.heard?.age(now)));
+            self.sweep_at = match silences.any(|silence| silence < LINK_TIMEOUT) {
+                true => now + HEARTBEAT_INTERVAL,
+                false => now + SWEEP_INTERVAL,
+            };
             self.dirty.extend(self.table.keys());
+            self.departed
+                .retain(|_, (_, at)| now.since(*at) < FAILURE_TIMEOUT);
             self.rows = self.table.values().map(|entry| entry.slots.len()).sum();
         }
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let is_idle = self.sessions.is_empty() && self.rows == 0;
+        let is_idle = self.sessions.is_empty() && self.rows == 0 && self.departed.is_empty();
         (!is_idle).then_some(self.sweep_at)
     }
 

@@ -82,7 +82,7 @@ fn age(entry: &PeerEntry) -> (u64, PeerId) {
     (entry.version().run, *entry.id())
 }
 
-/// Reports the oldest nodes without a list, including this node, whenever they change.
+/// Reports the oldest nodes without a list, including this node, and the nodes that depart.
 async fn rank(discovery: &Discovery, creation: &Creation) {
     let mut watch = discovery.catalog_watch();
     let (mut before, mut ranked) = (Catalog::default(), BTreeSet::new());
@@ -100,6 +100,9 @@ async fn rank(discovery: &Discovery, creation: &Creation) {
                 ranked.remove(&old);
             }
             ranked.extend(catalog.get(&peer).and_then(marked));
+            if let Some(incarnation) = catalog.departure_of(&peer) {
+                creation.input(Input::Departed(peer, incarnation));
+            }
         }
         if !is_synced && catalog.peers_count() > 0 {
             is_synced = true;

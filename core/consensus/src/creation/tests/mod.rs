@@ -301,6 +301,19 @@ fn an_in_memory_registration_ends_with_a_leave_a_successor_or_a_timeout() {
 }
 
 #[test]
+fn the_departure_of_a_node_ends_its_in_memory_registration() {
+    let mut cluster = Cluster::new(3, &list(&[0]), None);
+    cluster.start(&[0, 1, 2]);
+    create(&mut cluster, 1);
+    let (peer, incarnation) = (cluster.id(1), cluster.nodes[1].config.incarnation);
+    cluster.crash(1);
+    assert_waits(&mut cluster, 2, 10.0);
+    cluster.input(0, Input::Departed(peer, incarnation));
+    cluster.run(1.0);
+    assert!(cluster.is_serving(2));
+}
+
+#[test]
 fn a_full_restart_with_disks_needs_no_wait() {
     let mut cluster = Cluster::new(3, &list(&[0, 1, 2]), None);
     for node in &mut cluster.nodes {
