@@ -212,8 +212,11 @@ impl Group {
             self.raft.note_rolled_back(heard.sender);
         }
         let is_own = heard.generation.is_some() && heard.generation == self.raft.generation();
-        if is_new_run && is_own && hello.leader.is_none() {
-            self.raft.on_peer_without_leader(&mut self.ctx, now);
+        if is_new_run && is_own {
+            self.raft.repeat_transfer_request(&mut self.ctx, now);
+            if hello.leader.is_none() {
+                self.raft.on_peer_without_leader(&mut self.ctx, now);
+            }
         }
         true
     }

@@ -3,6 +3,7 @@
 //! Pure: [`Survey::judge`] looks at what the members and the later incarnations of lost ones have answered, and decides
 //! nothing by itself. [`recovering`](super::recovering) asks, and does what the finding calls for.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
@@ -200,7 +201,10 @@ impl Survey<'_> {
     fn candidate(&self, parts: &BTreeMap<Member, &Part>) -> Member {
         let fit = parts.iter().filter(|(_, part)| part.has_floor);
         let best = fit.max_by_key(|(member, part)| {
-            (part.last, !part.is_observer, std::cmp::Reverse(**member))
+            // A learner may have received the log after the voters had failed. It has never met
+            // them, so it cannot recognize their successors by name.
+            let is_voter = part.voters.contains(member) && !part.change.incoming.contains(member);
+            (part.last, !part.is_observer, is_voter, Reverse(**member))
         });
         best.map_or(self.me, |(member, _)| *member)
     }
@@ -600,6 +604,14 @@ mod tests {
         let empty = part(Position::ZERO, Position::ZERO, &[]);
         let found = left(judge(&empty, Position::ZERO, &[]));
         assert!(found.missing.is_empty() && !found.is_proved());
+    }
+
+    #[test]
+    fn a_voter_is_preferred_to_a_learner_with_an_equal_log() {
+        let log = part(at(5, 1), at(5, 1), &[2, 3, 4]);
+        let voter = (member(4, 1), OF, log.clone());
+        let found = left(judge(&log, at(5, 1), &[voter]));
+        assert_eq!(found.candidate, member(4, 1));
     }
 
     #[test]

@@ -59,6 +59,18 @@ impl Raft {
         }
     }
 
+    /// Requests the votes for a leadership transfer again, because a member has just connected.
+    ///
+    /// In a rolling restart, the new leader may have started moments before. It needs the vote of a
+    /// member that it could not reach at first if the old leader exits without voting.
+    pub(crate) fn repeat_transfer_request(&mut self, ctx: &mut Context, now: Instant) {
+        if matches!(&self.state, State::Candidate(ballot) if ballot.transfer) {
+            self.ask_voters(ctx, true);
+            // The member drops the request if it has not received this member's hello yet.
+            self.election_at = self.election_at.min(now + self.config.heartbeat_interval);
+        }
+    }
+
     /// Does what is to be done where the time to wait for a leader is over, and says whether it is. `may_stand`: the member is bound
     /// by nothing to stay out of it.
     pub(crate) fn election_due(
