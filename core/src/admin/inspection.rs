@@ -8,7 +8,7 @@ use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
 use smalti_base::schema::Difference;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
-use smalti_consensus::{Index, Role, Term};
+use smalti_consensus::{Generation, Index, Role, Term};
 
 use crate::connections::link::{Link, Protocol};
 use crate::connections::{Connections, LinkError, Listener};
@@ -147,6 +147,8 @@ pub struct GroupReport {
     pub group: GroupId,
     /// Its name on that node.
     pub name: Box<str>,
+    /// The generation that the node belongs to.
+    pub generation: Option<Generation>,
     /// What the node does in it.
     pub role: Role,
     /// The latest term that the node has seen.
@@ -175,6 +177,7 @@ impl From<GroupMetrics> for GroupReport {
         Self {
             group: metrics.group,
             name: cut(&metrics.name),
+            generation: status.generation,
             role: status.role,
             term: status.term,
             leader: status.leader,

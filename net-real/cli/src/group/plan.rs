@@ -98,6 +98,16 @@ impl Plan {
                 );
                 (vec![leader], Operation::Remove(voter), effect)
             }
+            Action::Recover if !stranded(group).is_empty() => {
+                let peers = stranded(group);
+                let effect = format!(
+                    "{} cannot elect a leader in an earlier generation of group {name}.\n\
+                     If the current generation was recovered from theirs, they write a backup file and join it. Writes that only they have remain only in that file.\n\
+                     Otherwise they recover their own generation, which then conflicts with the current one.",
+                    list(&peers)
+                );
+                (peers, Operation::Recover, effect)
+            }
             Action::Recover => {
                 let missing = group
                     .missing
@@ -163,12 +173,19 @@ impl Plan {
                 let leaders = group.members.iter().filter(|it| it.role == "leader");
                 leaders.count() <= 1 && group.members.iter().all(|it| it.conflict.is_none())
             }
+            Operation::Recover => stranded(group).is_empty(),
             _ => true,
         };
         let (name, voters) = (&group.name, list(&group.voters));
         let leader = leader.short();
         is_done.then(|| format!("done: {leader} leads group {name}; its voters are {voters}"))
     }
+}
+
+/// Returns the members that wait for a quorum of another generation.
+fn stranded(group: &Group) -> Vec<PeerId> {
+    let members = group.members.iter().filter(|it| it.stranded);
+    members.map(|it| it.peer).collect()
 }
 
 /// Returns the member to contact, the operation and its effect for `resolve --keep wanted`.
@@ -310,6 +327,7 @@ mod tests {
             answers: byte != 3,
         };
         let member = |byte: u8| Member {
+            stranded: false,
             conflict: None,
             peer: peer(byte),
             role: "follower",
@@ -362,6 +380,15 @@ mod tests {
                 "done: 0101010101 leads group prices; its voters are 0101010101, 0202020202";
             assert_eq!(plan.outcome(&after).as_deref(), Some(outcome));
         }
+    }
+
+    #[test]
+    fn recover_contacts_the_members_of_an_earlier_generation() {
+        let mut before = report(true);
+        before.groups[0].members[0].stranded = true;
+        let plan = Plan::new(&before, "prices", &Action::Recover).unwrap();
+        assert_eq!(plan.peers, [peer(1)]);
+        assert!(plan.outcome(&before).is_none() && plan.outcome(&report(true)).is_some());
     }
 
     #[test]

@@ -283,6 +283,7 @@ all is well
             refused: 7,
         });
         let member = |byte, role, behind, online| Member {
+            stranded: false,
             conflict: None,
             peer: peer(byte),
             role,

@@ -127,6 +127,8 @@ pub(crate) struct Member {
     pub(crate) online: bool,
     /// Entries that some member knew to be committed when the peers were asked for the first time, and that this one has not applied.
     pub(crate) behind: u64,
+    /// Whether the member has lost its quorum in another generation than the one that is online.
+    pub(crate) stranded: bool,
     /// The conflict between generations that this member reports.
     pub(crate) conflict: Option<Conflict>,
     /// Why the group cannot serve on this member, or `None` if it can.
@@ -296,6 +298,9 @@ impl Group {
             let remedy = match (reason.code, &lost) {
                 // The line for the whole group covers these.
                 ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
+                ("quorum_lost", None) if member.stranded => {
+                    "this member belongs to an earlier generation; run `smalti group recover`"
+                }
                 // The other members have a quorum, so `recover` would fork the group.
                 ("quorum_lost", None) => "this member is partitioned; check its network",
                 _ => reason.remedy,
@@ -335,6 +340,10 @@ fn groups(answers: &Answers<'_>) -> Vec<Group> {
             role: role(it.role),
             online: it.is_online,
             behind: before.saturating_sub(it.applied.0),
+            stranded: latest.is_online
+                && latest.missing.is_none()
+                && it.missing.is_some()
+                && it.generation != latest.generation,
             conflict: it.conflict,
             unavailable: it.unavailable.as_ref().map(Reason::from),
         });

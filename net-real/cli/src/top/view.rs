@@ -309,6 +309,7 @@ mod tests {
             voters: Vec::new(),
             missing: None,
             members: vec![Member {
+                stranded: false,
                 conflict: None,
                 peer: PeerId::from_bytes([1; 32]),
                 role: "leader",
