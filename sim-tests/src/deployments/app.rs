@@ -33,6 +33,8 @@ pub(super) struct Shared {
     pub(super) clock: Box<dyn Fn() -> Duration>,
     /// The key of the next write. Keys increase in the order in which writes begin.
     pub(super) next_key: u64,
+    /// When a replica last restarted without its disk, and therefore with a new key.
+    pub(super) lost_disks_at: Option<Duration>,
     /// The start of an expected split, and for each group the generation that must win it.
     pub(super) winners: Option<(Duration, Vec<Option<Generation>>)>,
 }
@@ -73,6 +75,7 @@ impl Board {
             groups: (0..groups).map(|_| Writes::default()).collect(),
             clock: Box::new(Duration::default),
             next_key: 0,
+            lost_disks_at: None,
             winners: None,
         })))
     }

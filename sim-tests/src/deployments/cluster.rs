@@ -215,7 +215,9 @@ impl Cluster {
                 let Some(remedy) = limits[group].remedy else {
                     continue;
                 };
-                if self.now() >= began + self.patience(remedy) && self.requires(group, remedy) {
+                if self.now() >= began + self.patience(remedy)
+                    && let Some(remedy) = self.required(group, remedy)
+                {
                     limits[group] = self.limit(limits[group].outage);
                     measured[group].remedy = Some(remedy);
                     self.apply(group, remedy).await?;

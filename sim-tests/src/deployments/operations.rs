@@ -15,8 +15,13 @@ const PLANNED: Duration = Duration::from_secs(1);
 const FAILOVER: Duration = Duration::from_secs(2);
 /// The maximum time until a group accepts writes after its voters have started.
 const RESTART: Duration = Duration::from_secs(3);
-/// The maximum duration of a recovery, whether automatic or forced.
-const RECOVERY: Duration = Duration::from_secs(10);
+/// The maximum duration of a recovery, whether automatic or forced. A surviving leader first needs
+/// up to two election timeouts to step down.
+const RECOVERY: Duration = Duration::from_secs(13);
+/// The maximum time until stopped voters are removed from a set of five.
+const SHRINK: Duration = Duration::from_secs(8);
+/// The maximum time until a successor has replaced the registration of a failed node.
+const SUCCESSION: Duration = Duration::from_secs(9);
 /// The time after which the registration of an in-memory group expires.
 const EXPIRY: Duration = Duration::from_secs(60);
 
@@ -127,6 +132,15 @@ impl Cluster {
     /// Fails if the operation does not complete or exceeds a limit.
     pub async fn perform(&self, operation: &Operation) -> Result<Vec<Measurement>, String> {
         let (shop, setup) = (&self.shop, self.setup());
+        if let Operation::Evict(..)
+        | Operation::Crash(..)
+        | Operation::CrashLoop { .. }
+        | Operation::LoseDisks(..)
+        | Operation::RollingUpdate
+        | Operation::LeaveWhileOneIsDown = operation
+        {
+            self.wait_for_shrink().await?;
+        }
         let (planned, failover) = (self.limit(PLANNED), self.limit(FAILOVER));
         let stuck = |error| format!("{error}{}", self.describe());
         let limits = match operation {
@@ -194,7 +208,8 @@ impl Cluster {
                     self.permit_loss(group, &shop.replicas());
                 }
                 Limits {
-                    memory: self.limit(self.recreation(setup.has_disks) + setup.dns_cache),
+                    memory: self
+                        .limit(self.recreation(planned.from, setup.has_disks) + setup.dns_cache),
                     durable: self.limit(START_DELAY + RESTART + setup.dns_cache),
                 }
             }
@@ -217,6 +232,27 @@ impl Cluster {
         self.check(limits).await
     }
 
+    /// Waits until no durable group has two voters more than there are replicas.
+    ///
+    /// A group retains five voters for 5 s after two of them have stopped, because the stop may be
+    /// the start of a full stop. The group tolerates no further failure in that time.
+    async fn wait_for_shrink(&self) -> Result<(), String> {
+        let has_shrunk = || {
+            let groups = self.groups(true).into_iter();
+            let mut statuses = groups.flat_map(|group| self.statuses(group));
+            let replicas = self.shop.replicas().len();
+            statuses.all(|(_, status)| status.voters.len() < replicas + 2)
+        };
+        let deadline = self.now() + SHRINK;
+        while !has_shrunk() {
+            if self.now() >= deadline {
+                return Err(format!("stopped voters remain{}", self.describe()));
+            }
+            self.sleep(PLANNED / 10).await;
+        }
+        Ok(())
+    }
+
     fn with_operator(&self, remedy: Remedy) -> Limit {
         Limit {
             remedy: Some(remedy),
@@ -225,10 +261,15 @@ impl Cluster {
         }
     }
 
-    /// Returns how long it may take to create a group again after all its members have failed.
-    fn recreation(&self, keys_survive: bool) -> Duration {
+    /// Returns how long it may take to create a group again after all its members have failed
+    /// at time `began`.
+    fn recreation(&self, began: Duration, keys_survive: bool) -> Duration {
         let setup = self.setup();
-        let expiry = match setup.has_names || keys_survive {
+        // A name ends the registration of a lost key only if a bootstrap peer has seen the
+        // successor for long enough before it restarts.
+        let is_registered = |lost_at| !setup.has_names || began < lost_at + SUCCESSION;
+        let has_stale_key = self.board.get().lost_disks_at.is_some_and(is_registered);
+        let expiry = match (setup.has_names || keys_survive) && !has_stale_key {
             true => Duration::ZERO,
             false => EXPIRY,
         };
@@ -264,7 +305,7 @@ impl Cluster {
         let keys_survive = setup.has_disks && !loses_disks;
         let memory = match stops_memory {
             false => failover,
-            true if are_all => self.limit(self.recreation(keys_survive) + dns),
+            true if are_all => self.limit(self.recreation(failover.from, keys_survive) + dns),
             true if setup.has_names || keys_survive => self.limit(START_DELAY + RECOVERY + dns),
             true => self.with_operator(Remedy::Recover),
         };
@@ -273,20 +314,27 @@ impl Cluster {
             true if !loses_disks => self.limit(START_DELAY + RESTART),
             // The group is created automatically if no bootstrap peer remembers it.
             true if are_all => Limit {
-                outage: self.recreation(false) + dns,
+                outage: self.recreation(failover.from, false) + dns,
                 ..self.with_operator(Remedy::Create)
             },
             true => self.with_operator(Remedy::Recover),
         };
+        if loses_disks {
+            let now = self.now();
+            self.board.get().lost_disks_at = Some(now);
+        }
         Limits { memory, durable }
     }
 
-    /// Returns whether `victims` include half of the voters of `group`, as any replica sees them.
+    /// Returns whether half of the voters of `group` are victims or have already stopped, as any
+    /// replica sees the voters.
     fn may_lose_quorum(&self, group: usize, victims: &[String]) -> bool {
         let id = |host| self.board.get().processes[host].network.local().id();
-        let ids: Vec<_> = victims.iter().map(id).collect();
+        let replicas = self.shop.replicas();
+        let survivors = replicas.iter().filter(|host| !victims.contains(host));
+        let ids: Vec<_> = survivors.map(id).collect();
         self.statuses(group).iter().any(|(_, status)| {
-            let lost = status.voters.iter().filter(|voter| ids.contains(voter));
+            let lost = status.voters.iter().filter(|voter| !ids.contains(voter));
             lost.count() * 2 >= status.voters.len()
         })
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use smalti_base::id::GroupId;
 use smalti_core::Network;
+use smalti_core::groups::GroupStatus;
 
 use super::app::group_name;
 use super::cluster::Cluster;
@@ -56,15 +57,23 @@ impl Cluster {
         }
     }
 
-    /// Returns whether the status of `group` tells an operator to apply `remedy`.
-    pub(super) fn requires(&self, group: usize, remedy: Remedy) -> bool {
+    /// Returns the command that the status of `group` calls for, if `permitted` covers it.
+    pub(super) fn required(&self, group: usize, permitted: Remedy) -> Option<Remedy> {
         let statuses = self.statuses(group);
-        let mut statuses = statuses.iter().map(|(_, status)| status);
-        match remedy {
-            Remedy::Recover => statuses.any(|status| status.stalled.is_some()),
-            Remedy::Create | Remedy::Restore => statuses.all(|status| status.waiting.is_some()),
-            Remedy::Resolve => statuses.any(|status| status.conflict.is_some()),
-        }
+        let statuses = || statuses.iter().map(|(_, status)| status);
+        let is_stranded = |status: &GroupStatus| {
+            let is_elsewhere =
+                |it: &GroupStatus| it.is_online && it.generation != status.generation;
+            status.stalled.is_some() && statuses().any(is_elsewhere)
+        };
+        let is_required = match permitted {
+            Remedy::Recover => statuses().any(|status| status.stalled.is_some()),
+            Remedy::Create | Remedy::Restore => statuses().all(|status| status.waiting.is_some()),
+            // Too few old disks have returned to elect the leader that a conflict requires.
+            Remedy::Resolve if statuses().any(is_stranded) => return Some(Remedy::Recover),
+            Remedy::Resolve => statuses().any(|status| status.conflict.is_some()),
+        };
+        is_required.then_some(permitted)
     }
 
     pub(super) async fn apply(&self, group: usize, remedy: Remedy) -> Result<(), String> {
