@@ -1,10 +1,11 @@
 //! The participants and the messages.
 
 use std::error::Error;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use smalti::collections::{Vec as List, VecWriter, WriteError};
-use smalti::leases::{Lease, Leases};
+use smalti::collections::{CollectionConfig, Vec as List, VecWriter, WriteError};
+use smalti::leases::{Lease, LeaseConfig, Leases};
 use smalti::{Network, PeerId, StoreId};
 
 /// A participant, as the others see it.
@@ -39,9 +40,12 @@ impl Chat {
         user: User,
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let id = |what: &str| StoreId::from(format!("group chat {what} of {room}").as_str());
-        let users = Leases::open(network, id("users")).await?;
+        // Participants may be killed and never return, so the others must not wait for a quorum.
+        let config = CollectionConfig::default().with_recover_after(Duration::from_secs(2));
+        let leases = LeaseConfig::default().with_collection_config(config.clone());
+        let users = Leases::open_with_config(network, id("users"), leases).await?;
         let own = users.acquire(network.local().id(), user.clone()).await?;
-        let messages = List::online_writer(network, id("messages")).await?;
+        let messages = List::online_writer_with_config(network, id("messages"), config).await?;
         Ok(Self {
             user,
             users,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::routing::get;
 use clap::Args;
-use smalti::Network;
 use smalti::discovery::BootstrapPeer;
+use smalti::{Network, PeerId};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -40,6 +40,9 @@ pub(crate) struct Options {
     /// The minimum number of bootstrap peers that must agree before a group is created.
     #[arg(long, env = "SMALTI_BOOTSTRAP_EXPECT", value_name = "NODES")]
     bootstrap_expect: Option<u32>,
+    /// The id of an operator who may take backups, restore them and delete groups.
+    #[arg(long, env = "SMALTI_OPERATOR", value_name = "ID")]
+    operator: Option<PeerId>,
     /// The UDP address for traffic between nodes.
     #[arg(long, env = "SMALTI_LISTEN", default_value = "0.0.0.0:4433")]
     listen: SocketAddr,
@@ -75,6 +78,9 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
     }
     if let Some(nodes) = options.bootstrap_expect {
         builder = builder.with_bootstrap_expect(nodes);
+    }
+    if let Some(operator) = options.operator {
+        builder = builder.with_operators([operator]);
     }
     if let Some(name) = options.name {
         builder = builder.with_name(name);
