@@ -44,7 +44,7 @@ pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<
     let (name, peer) = (&group.name, leader(group).map_err(Failure::Impossible)?);
     let short = peer.short();
     say(&format!(
-        "the state of group {name} is written to {shown}, as peer {short} has it"
+        "requesting a backup of group {name} from peer {short}, to be written to {shown}"
     ))?;
     if dry_run {
         say("nothing was written, as --dry-run says")?;

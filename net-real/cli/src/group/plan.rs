@@ -112,7 +112,7 @@ impl Plan {
                 let missing = group
                     .missing
                     .as_ref()
-                    .ok_or_else(|| format!("group {name} has its quorum, and goes on by itself"))?;
+                    .ok_or_else(|| format!("group {name} has its quorum and needs no recovery"))?;
                 // Others may only read, and what they have does not count.
                 let left = group
                     .members
@@ -125,9 +125,9 @@ impl Plan {
                 let left: Vec<PeerId> = left.map(|it| it.peer).collect();
                 let (left, missing) = (list(&left), list(missing));
                 let effect = format!(
-                    "group {name} goes on from what {left} have.\n\
-                     Writes that only {missing} have are LOST, also where they were acknowledged.\n\
-                     Do this only if {missing} are gone for good. If they are merely cut off, both sides accept writes, and one side loses the conflict when they meet."
+                    "group {name} will be recovered from the state of {left}.\n\
+                     Writes that are stored only on {missing} will be LOST, even if they were acknowledged.\n\
+                     Continue only if {missing} have failed permanently. If they are only partitioned, both sides will accept writes and conflict."
                 );
                 (vec![told.peer], Operation::Recover, effect)
             }
@@ -181,6 +181,8 @@ impl Plan {
         is_done.then(|| format!("done: {leader} leads group {name}; its voters are {voters}"))
     }
 }
+
+const HINT: &str = "Start an application that opens the group, also before `create` or `restore`.";
 
 /// Returns the members that wait for a quorum of another generation.
 fn stranded(group: &Group) -> Vec<PeerId> {
@@ -266,7 +268,9 @@ pub(super) fn find<'a>(report: &'a Report, wanted: &str) -> Result<&'a Group, St
             let names: Vec<&str> = report.groups.iter().map(|it| it.name.as_str()).collect();
             Err(match names.is_empty() {
                 true => {
-                    format!("there is no group '{wanted}': no peer that answers is in any group")
+                    format!(
+                        "there is no group '{wanted}': no reachable peer has opened a group. {HINT}"
+                    )
                 }
                 false => format!("there is no group '{wanted}', only {}", names.join(", ")),
             })

@@ -21,7 +21,9 @@ impl<S: StateMachine> GroupMachine<S> {
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.is_caught_up() && !self.group.is_starting
+        // The wait for a vote would otherwise hide this deliberate bug.
+        let has_started = !self.group.is_starting || mutant!(self.group.config, OnlineBeforeLevel);
+        self.is_caught_up() && has_started
     }
 
     /// Returns whether the member has applied all writes that were acknowledged before it found its
