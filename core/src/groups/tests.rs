@@ -407,8 +407,10 @@ fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
     };
     let (mut group, _) = join();
     // The number of entries above the snapshot differs between the rounds.
-    for acknowledged in 1..=8 {
-        runtime.run(group.execute(1)).unwrap();
+    for acknowledged in [11, 22, 33, 44] {
+        for _ in 0..11 {
+            runtime.run(group.execute(1)).unwrap();
+        }
         drop(group);
         assert!(runtime.run_without("", pending::<()>()).is_none());
         let shown;

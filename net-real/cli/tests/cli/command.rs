@@ -272,7 +272,7 @@ async fn an_operator_hands_over_the_leadership_of_a_group() {
     assert!(said.contains("stop it first"), "{said}");
     assert_eq!(code, Some(1));
     let (code, said) = operate(&["recover", &group]).await;
-    assert!(said.contains("goes on by itself"), "{said}");
+    assert!(said.contains("needs no recovery"), "{said}");
     assert_eq!(code, Some(1));
 
     let scratch = Scratch::new("backup");
