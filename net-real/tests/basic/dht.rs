@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainline::Testnet;
 use smalti::{Network, QuicRuntime};
+use tokio::net::UdpSocket;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -36,4 +37,44 @@ async fn nodes_with_the_same_network_secret_discover_each_other_using_the_dht() 
     for node in [a, b, stranger] {
         node.shutdown().await;
     }
+}
+
+/// Aborts the process unless the Cargo profile optimises `mainline`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deeply_nested_datagram_is_dropped() {
+    let next = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let port = next.local_addr().unwrap().port().to_be_bytes();
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let dht_node = socket.local_addr().unwrap().to_string();
+    let runtime = QuicRuntime::new().with_dht_nodes([dht_node]);
+    let builder = Network::builder("nested").no_auto_bootstrap().with_dht();
+    let builder = builder.with_addresses([([127, 0, 0, 1], 0).into()]);
+    let node = builder.build_on(Arc::new(runtime)).await.unwrap();
+    let attack = async {
+        // `mainline` reads at most 2,048 bytes of a datagram.
+        let mut request = [0; 2_048];
+        loop {
+            let (_, victim) = socket.recv_from(&mut request).await.unwrap();
+            for level in [&b"l"[..], b"d0:"] {
+                let nested = [&b"d1:a"[..], &level.repeat(2_044 / level.len())].concat();
+                socket.send_to(&nested, victim).await.unwrap();
+            }
+            // A referral to `next`. The node follows it only after parsing the nested datagrams.
+            let transaction = request.windows(9).rfind(|it| it.starts_with(b"1:t4:"));
+            let referral: [&[u8]; 6] = [
+                b"d1:rd2:id20:aaaaaaaaaaaaaaaaaaaa5:nodes26:bbbbbbbbbbbbbbbbbbbb",
+                &[127, 0, 0, 1],
+                &port,
+                b"e",
+                transaction.unwrap(),
+                b"1:y1:re",
+            ];
+            socket.send_to(&referral.concat(), victim).await.unwrap();
+        }
+    };
+    smalti::select! {
+        () = attack => (),
+        followed = tokio::time::timeout(PATIENCE, next.peek_sender()) => drop(followed.unwrap()),
+    }
+    node.shutdown().await;
 }
