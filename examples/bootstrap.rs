@@ -1,7 +1,8 @@
 //! A bootstrap node: the node that others join a network through. It can be deployed as it is.
 //!
 //! ```console
-//! $ cargo run --example bootstrap -- --network-id=mynet --secret=mysecret
+//! $ export SMALTI_BOOTSTRAP_NETWORK_SECRET=$(smalti secret)
+//! $ cargo run --example bootstrap -- --network-id=mynet --data-dir=bootstrap-data
 //! ```
 
 use std::error::Error;
@@ -18,23 +19,33 @@ use tracing_subscriber::filter::LevelFilter;
 
 /// Runs a node that others join a network through, until Ctrl-C or SIGTERM.
 ///
-/// Prints its id and addresses: what other nodes take for --peers. With the same --secret it has the same id at each start.
+/// Prints its id and addresses, which other nodes pass to --peers. With --node-key or --data-dir,
+/// the node has the same id at each start.
 #[derive(Parser)]
 #[command(name = "bootstrap", version)]
 struct Options {
     /// The network: 64 hexadecimal digits, or any text.
     #[arg(long, short, env = "SMALTI_BOOTSTRAP_NETWORK_ID", value_name = "ID")]
     network_id: String,
-    /// The node's secret key: 64 hexadecimal digits, or any text [default: that of the data directory, or a new one].
+    /// The secret that all nodes of the network share. Generate it with `smalti secret`.
     ///
-    /// Anybody who can guess it can be the node. Other users of this machine can read the command line: prefer the environment variable.
-    #[arg(
-        long,
-        short,
-        env = "SMALTI_BOOTSTRAP_SECRET",
-        hide_env_values = true,
-        value_name = "SECRET"
-    )]
+    /// Other users of this machine can read the command line, so prefer the environment variable.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_NETWORK_SECRET", hide_env_values = true)]
+    #[arg(value_name = "SECRET")]
+    network_secret: Option<String>,
+    /// Confirms that the network intentionally has no secret, which suppresses a warning.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_OPEN_NETWORK")]
+    open_network: bool,
+    /// The node's private key: 64 hexadecimal digits, or any other string [default: the key in the
+    /// data directory, or a new key].
+    ///
+    /// The key determines the node's id. It does not restrict who can join the network.
+    #[arg(long, env = "SMALTI_BOOTSTRAP_NODE_KEY", hide_env_values = true)]
+    #[arg(value_name = "KEY")]
+    node_key: Option<String>,
+    /// An alias of --node-key. This is not the network secret.
+    #[arg(long, short, env = "SMALTI_BOOTSTRAP_SECRET", hide_env_values = true)]
+    #[arg(value_name = "KEY", conflicts_with = "node_key")]
     secret: Option<String>,
     /// The node's name in logs and tools [default: HOSTNAME:PORT if --listen sets a port].
     #[arg(long, env = "SMALTI_BOOTSTRAP_NAME", value_name = "NAME")]
@@ -119,8 +130,14 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
         true => builder.with_relay_mode(RelayMode::Disabled),
         false => builder.with_relaying(),
     };
-    if let Some(secret) = &options.secret {
-        builder = builder.with_secret_key(secret.as_str());
+    if let Some(secret) = options.network_secret {
+        builder = builder.with_network_secret(secret);
+    }
+    if options.open_network {
+        builder = builder.with_open_network();
+    }
+    if let Some(key) = options.node_key.or(options.secret) {
+        builder = builder.with_secret_key(key.as_str());
     }
     if let Some(seconds) = options.bootstrap_wait {
         builder = builder.with_bootstrap_wait(Duration::from_secs(seconds.into()));

@@ -3,7 +3,7 @@
 //! ```console
 //! $ cargo run --example group-chat -- --nickname Alice
 //! $ cargo run --example group-chat -- --nickname Bob --color 33      # in another terminal
-//! $ cargo run --example group-chat -- --secret "$CHAT_SECRET"         # on machines anywhere
+//! $ cargo run --example group-chat -- --network-secret "$SECRET"      # on machines anywhere
 //! ```
 //!
 //! | file | what it does |
@@ -29,8 +29,8 @@ use crate::screen::Screen;
 
 /// Joins a chat room. Type and press Enter to say something; Esc or Ctrl-C leaves.
 ///
-/// Participants in one local network find each other, and those who give the same --secret find each other anywhere. Else one elsewhere is given the address of any
-/// participant by --peers.
+/// Participants in one local network find each other automatically. To join from elsewhere, use the
+/// same --network-secret, or pass the address of any participant to --peers.
 #[derive(Parser)]
 #[command(name = "group-chat", version)]
 struct Options {
@@ -49,16 +49,18 @@ struct Options {
     /// Where to listen [default: all interfaces, a free port]. An address of loopback is for participants on this machine alone.
     #[arg(long, short, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// A long random secret that all of you share. With it you find each other wherever you are, by BitTorrent's public directory, which takes some 20 s at
-    /// first. Whoever guesses it gets in.
-    #[arg(long, short, env = "GROUP_CHAT_SECRET", hide_env_values = true)]
-    secret: Option<String>,
+    /// A secret that all participants share. Generate it with `smalti secret`.
+    ///
+    /// Participants with the same secret find each other anywhere using the Mainline DHT, which
+    /// takes about 20 s. Without a secret, any host that can reach a participant can join.
+    #[arg(long, env = "GROUP_CHAT_SECRET", hide_env_values = true)]
+    network_secret: Option<String>,
     /// Nodes of another directory than BitTorrent's, separated by commas, for tests.
     #[arg(
         long,
         value_name = "IP:PORT",
         value_delimiter = ',',
-        requires = "secret"
+        requires = "network_secret"
     )]
     dht_nodes: Vec<String>,
 }
@@ -78,9 +80,10 @@ async fn run(options: Options) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut builder = Network::builder("smalti group chat")
         .with_addresses(options.listen)
         .with_bootstrap(options.peers);
-    if let Some(secret) = options.secret {
-        builder = builder.with_network_secret(secret).with_dht();
-    }
+    builder = match options.network_secret {
+        Some(secret) => builder.with_network_secret(secret).with_dht(),
+        None => builder.with_open_network(),
+    };
     let mut runtime = QuicRuntime::new();
     if !options.dht_nodes.is_empty() {
         runtime = runtime.with_dht_nodes(options.dht_nodes);

@@ -41,6 +41,7 @@ impl Drop for Running {
 async fn nodes_join_through_a_bootstrap_node() {
     let mut command = std::process::Command::new(example("bootstrap"));
     command.args(["--secret=mysecret", "--listen=127.0.0.1:0"]);
+    command.args(["--network-secret", "shared by all nodes"]);
     command.env("SMALTI_BOOTSTRAP_NETWORK_ID", "mynet");
     command.stdout(Stdio::piped());
     let mut process = Running(
@@ -52,7 +53,9 @@ async fn nodes_join_through_a_bootstrap_node() {
     let mut line = String::new();
     BufReader::new(output).read_line(&mut line).unwrap();
     let address: PeerAddr = line.trim().parse().expect("it prints its address");
+    assert_eq!(address.id, smalti::SecretKey::from("mysecret").peer_id());
     let network = Network::builder("mynet")
+        .with_network_secret("shared by all nodes")
         .no_auto_bootstrap()
         .with_addresses([([127, 0, 0, 1], 0).into()])
         .with_discovery(Config::builder().with_bootstrap(address.clone()))

@@ -3,28 +3,51 @@
 //! The module is public only so that `smalti dashboard` can use the same server as the metrics
 //! endpoint. It is not part of the stable API.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::pin::pin;
 use std::time::Duration;
 
 use http_body_util::Full;
 pub use hyper::StatusCode;
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use hyper::http::uri::Authority;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpListener;
-use tokio::task::JoinSet;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
 
-/// The maximum number of open connections. Further clients wait until a connection closes.
-const CONNECTIONS_MAX: usize = 32;
+/// The maximum number of open connections. A further connection evicts the oldest one, because a
+/// liveness probe that had to wait behind slow clients would get a healthy node restarted.
+const CONNECTIONS_MAX: usize = 64;
+
+/// The maximum size of the headers of a request, and of each buffer of a connection, in bytes.
+const BUFFER_SIZE_MAX: usize = 16 * 1024;
+
+/// The age after which a connection accepts no further requests.
+const KEEP_ALIVE_MAX: Duration = Duration::from_secs(30);
+
+/// The time after [`KEEP_ALIVE_MAX`] within which a client must read its last response.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time within which a client must send its request headers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay after a failed `accept`, for example if the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The resource that a client requests.
+#[derive(Clone, Copy)]
+pub struct Target<'a> {
+    /// The `Host` header without its port, or `None` if the header is missing or malformed.
+    pub host: Option<&'a str>,
+    /// The path, without the query string.
+    pub path: &'a str,
+}
 
 /// The response to a request.
 pub struct Answer {
@@ -47,17 +70,14 @@ impl Answer {
     }
 }
 
-/// Serves requests until the future is dropped. `answer` maps a request path to its response.
+/// Serves requests until the future is dropped. `answer` returns the response to each request.
 pub async fn serve(
     listener: TcpListener,
-    answer: impl Fn(&str) -> Answer + Clone + Send + 'static,
+    answer: impl Fn(Target<'_>) -> Answer + Clone + Send + 'static,
 ) {
-    let mut connections = JoinSet::new();
+    let mut tasks = JoinSet::new();
+    let mut oldest_first = VecDeque::<AbortHandle>::new();
     loop {
-        while connections.try_join_next().is_some() {}
-        if connections.len() >= CONNECTIONS_MAX {
-            connections.join_next().await;
-        }
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
@@ -66,23 +86,47 @@ pub async fn serve(
                 continue;
             }
         };
-        let answer = answer.clone();
-        let service = service_fn(move |request: Request<Incoming>| {
-            let answered = match *request.method() {
-                Method::GET | Method::HEAD => answer(request.uri().path()),
-                _ => Answer::plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is answered"),
-            };
-            async { Ok::<_, Infallible>(response(answered)) }
-        });
-        connections.spawn(async move {
-            let served = http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(REQUEST_TIMEOUT)
-                .serve_connection(TokioIo::new(stream), service);
-            if let Err(error) = served.await {
-                tracing::debug!(%error, "an HTTP request was not answered");
-            }
-        });
+        while tasks.try_join_next().is_some() {}
+        oldest_first.retain(|task| !task.is_finished());
+        if oldest_first.len() >= CONNECTIONS_MAX
+            && let Some(oldest) = oldest_first.pop_front()
+        {
+            oldest.abort();
+        }
+        oldest_first.push_back(tasks.spawn(serve_connection(stream, answer.clone())));
+        // Otherwise a burst of connections could evict a request before its task has run.
+        tokio::task::yield_now().await;
+    }
+}
+
+async fn serve_connection(stream: TcpStream, answer: impl Fn(Target<'_>) -> Answer) {
+    let service = service_fn(move |request: Request<Incoming>| {
+        let host = request.headers().get(HOST);
+        let authority = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let answered = match *request.method() {
+            Method::GET | Method::HEAD => answer(Target {
+                host: authority.as_ref().map(Authority::host),
+                path: request.uri().path(),
+            }),
+            _ => Answer::plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is answered"),
+        };
+        std::future::ready(Ok::<_, Infallible>(response(answered)))
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(REQUEST_TIMEOUT)
+        .max_buf_size(BUFFER_SIZE_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    let mut served = timeout(KEEP_ALIVE_MAX, connection.as_mut()).await;
+    if served.is_err() {
+        connection.as_mut().graceful_shutdown();
+        served = timeout(DRAIN_TIMEOUT, connection).await;
+    }
+    match served {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%error, "HTTP connection failed"),
+        Err(_) => tracing::debug!("HTTP connection timed out"),
     }
 }
 

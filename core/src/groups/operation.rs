@@ -36,7 +36,7 @@ pub enum Operation {
 pub enum OperationRefused {
     /// The node takes no orders from this one.
     #[error(
-        "the node does not know this one as an operator: give the secret key of one that it names by with_operators (--operator-secret). A node that names none obeys \
+        "the node does not know this one as an operator: give the secret key of one that it names by with_operators (--operator-key). A node that names none obeys \
          all peers of a network with a secret"
     )]
     NotAnOperator,
@@ -65,7 +65,7 @@ pub enum OperationRefused {
     NotInConflict,
     /// The command reads, replaces or deletes all data, which requires a named operator.
     #[error(
-        "backup, restore and delete require an operator that the node names with with_operators; pass its key with --operator-secret"
+        "backup, restore and delete require an operator that the node names with with_operators; pass its key with --operator-key"
     )]
     Unnamed,
     /// The entry is none that has stopped the group there, or will.

@@ -1,5 +1,6 @@
 //! How a node is configured and started.
 
+mod secrets;
 mod start;
 
 use std::collections::BTreeSet;
@@ -27,6 +28,7 @@ pub struct NetworkBuilder {
     is_key_new: bool,
     network_secret: Option<String>,
     accepted_secrets: Vec<String>,
+    is_open: bool,
     addresses: Vec<SocketAddr>,
     bootstrap: Vec<BootstrapPeer>,
     bootstrap_wait: Option<Duration>,
@@ -52,6 +54,7 @@ impl NetworkBuilder {
             is_key_new: false,
             network_secret: None,
             accepted_secrets: Vec::new(),
+            is_open: false,
             addresses: Vec::new(),
             bootstrap: Vec::new(),
             bootstrap_wait: None,
@@ -92,8 +95,14 @@ impl NetworkBuilder {
         self
     }
 
-    /// The node's identity. Default: that of the [data directory](Self::with_data_dir), and without one a new
-    /// one at each start.
+    /// Sets the node's private key, from which its id is derived.
+    ///
+    /// The key identifies one node and does not restrict who can join; see
+    /// [`with_network_secret`](Self::with_network_secret) for that. The default is the key in the
+    /// [data directory](Self::with_data_dir), or a new key at each start if there is none.
+    ///
+    /// If the key was derived from an empty string, [`build`](Self::build) returns
+    /// [`Error::EmptyKey`].
     pub fn with_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self.secret_key = Some(key.into());
         self.is_key_new = false;
@@ -110,22 +119,56 @@ impl NetworkBuilder {
         self
     }
 
-    /// Closes the network to nodes that do not have the same secret, as they prove when they connect.
-    /// Default: none; the network is open to whoever knows its id.
+    /// Sets the secret that peers must prove before this node admits them.
     ///
-    /// Starting the node takes some tens of milliseconds longer with it, to make guesses expensive.
+    /// Generate the secret with `smalti secret`, and set it on every node. Any peer that this node
+    /// dials can test guesses offline, so the node logs a warning if the secret is shorter than
+    /// [16 bytes](Self::RECOMMENDED_SECRET_LEN). Key derivation adds some tens of milliseconds to
+    /// the start of the node. If the secret is empty or only whitespace, [`build`](Self::build)
+    /// returns [`Error::EmptySecret`].
+    ///
+    /// By default there is no secret, and the network is [open](Self::with_open_network).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti_core as smalti;
+    /// let secret = std::env::var("SMALTI_NETWORK_SECRET")?;
+    /// let builder = smalti::Network::builder("shop").with_network_secret(secret);
+    /// # Ok::<(), std::env::VarError>(())
+    /// ```
     pub fn with_network_secret(mut self, secret: impl Into<String>) -> Self {
         self.network_secret = Some(secret.into());
         self
     }
 
-    /// Also admits nodes that have this network secret, while the secret is changed; may be repeated. Without a [secret](Self::with_network_secret) of its own the node has no use for
-    /// it. Default: none.
+    /// Adds a secret that this node also accepts from its peers during a secret rotation.
     ///
-    /// To change the secret of a running network, restart all nodes one after the other, three times: with the old one, accepting the new one; with the new one, accepting the old
-    /// one; and with the new one alone. No node is shut out meanwhile.
+    /// To rotate the secret without downtime, perform three rolling restarts: with the old secret
+    /// while accepting the new one, with the new secret while accepting the old one, and with only
+    /// the new secret.
+    ///
+    /// The rules for the [network secret](Self::with_network_secret) also apply to this secret.
+    /// Without a network secret, [`build`](Self::build) returns
+    /// [`Error::AcceptedSecretWithoutPrimary`].
     pub fn with_accepted_secret(mut self, secret: impl Into<String>) -> Self {
         self.accepted_secrets.push(secret.into());
+        self
+    }
+
+    /// Declares that the network intentionally has no [secret](Self::with_network_secret).
+    ///
+    /// Any host that can reach a node and knows or guesses the network id can join an open network.
+    /// A node that listens beyond loopback without a secret therefore logs one warning when it
+    /// starts. This method only suppresses that warning. If a secret is also set,
+    /// [`build`](Self::build) returns [`Error::OpenNetworkWithSecret`].
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// let builder = smalti::Network::builder("public-chat").with_open_network();
+    /// ```
+    pub const fn with_open_network(mut self) -> Self {
+        self.is_open = true;
         self
     }
 
@@ -284,7 +327,11 @@ impl NetworkBuilder {
     /// be bound.
     pub async fn build_on(self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
         let prometheus_addr = self.prometheus_addr;
+        let warning = self.secret_warning().filter(|_| !runtime.is_simulated());
         let network = Network::assemble(self.start(runtime.clone()).await?);
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}");
+        }
         let Some(address) = prometheus_addr else {
             return Ok(network);
         };

@@ -67,6 +67,18 @@ pub enum Error {
     /// The [node name](NetworkBuilder::with_name) is not valid.
     #[error("invalid node name {0:?}: use 1 to 128 ASCII letters, digits or characters of `-_.:/`")]
     InvalidName(String),
+    /// The [network secret](NetworkBuilder::with_network_secret) or an accepted secret is empty.
+    #[error("a network secret is empty; generate one with `smalti secret`")]
+    EmptySecret,
+    /// The [node key](NetworkBuilder::with_secret_key) was derived from an empty string.
+    #[error("the node key is empty; generate one with `smalti secret`")]
+    EmptyKey,
+    /// An [accepted secret](NetworkBuilder::with_accepted_secret) is set without a network secret.
+    #[error("an accepted secret has no effect without a network secret; set the network secret")]
+    AcceptedSecretWithoutPrimary,
+    /// The network is [declared open](NetworkBuilder::with_open_network) but has a secret.
+    #[error("the network is declared open but has a secret; remove one of the two settings")]
+    OpenNetworkWithSecret,
     /// The configuration of discovery makes no sense.
     #[error("the configuration of discovery: {0}")]
     Discovery(#[from] smalti_discovery::ConfigError),
@@ -119,6 +131,9 @@ pub(crate) struct Parts {
 impl Network {
     /// Starts a node of the network `id` with all defaults: a new identity, on all interfaces, at a free port. It needs neither peers
     /// nor a way to the outside, and waits for no peer. Nothing is to be said for `R`: see [`NetworkBuilder::build`].
+    ///
+    /// The network has no secret, so any host that knows or guesses `id` can join, and the node
+    /// logs a warning. In production, use [`NetworkBuilder::with_network_secret`].
     ///
     /// # Errors
     /// [`Error::Bind`] where no socket can be opened.

@@ -1,6 +1,6 @@
 # Three replicas of the flags service behind the DNS name `flags`.
 #
-#   export SMALTI_NETWORK_SECRET=$(openssl rand -hex 32)
+#   export SMALTI_NETWORK_SECRET=$(smalti secret)
 #   docker compose up -d
 #   docker compose port flags 8080
 #
@@ -16,7 +16,7 @@ services:
       replicas: 3
     environment:
       SMALTI_NETWORK: flags
-      SMALTI_NETWORK_SECRET: ${SMALTI_NETWORK_SECRET:?set it to 32 or more random characters}
+      SMALTI_NETWORK_SECRET: ${SMALTI_NETWORK_SECRET:?generate it with smalti secret}
       SMALTI_DATA_DIR: /data
       # Docker resolves the service name to all running replicas.
       SMALTI_BOOTSTRAP: flags:4433

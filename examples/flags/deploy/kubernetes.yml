@@ -1,6 +1,6 @@
 # The flags service on Kubernetes. This manifest has not been run on a cluster.
 #
-#   kubectl create secret generic flags --from-literal=network-secret=$(openssl rand -hex 32)
+#   kubectl create secret generic flags --from-literal=network-secret=$(smalti secret)
 #   kubectl apply -f kubernetes.yml
 
 # Resolves to all pods. Pods must find each other before they are ready.

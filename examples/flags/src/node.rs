@@ -21,7 +21,7 @@ pub(crate) struct Options {
     /// The name of the network.
     #[arg(long, env = "SMALTI_NETWORK", default_value = "flags")]
     network: String,
-    /// The secret that all nodes share.
+    /// The secret that all nodes share. Generate it with `smalti secret`.
     #[arg(long, env = "SMALTI_NETWORK_SECRET", hide_env_values = true)]
     network_secret: String,
     /// The node's name [default: HOSTNAME:PORT].

@@ -98,6 +98,8 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
         FIRMWARE.get_or_init(|| firmware);
     }
     let network = Network::builder("tdx-example")
+        // Any node may join, because tickets protect the stream and the map.
+        .with_open_network()
         .with_addresses(options.listen)
         .with_bootstrap(options.bootstrap)
         .build()

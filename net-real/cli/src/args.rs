@@ -1,18 +1,21 @@
 //! The command line.
 
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use smalti::SecretKey;
 use smalti::discovery::BootstrapPeer;
 use smalti::groups::Cursor;
 
 use crate::group::Action;
 use crate::ticket::TicketArguments;
+use crate::{dashboard, secret};
 
 const EXIT_CODES: &str = "\
-Exit codes of node, dashboard and id:
+Exit codes of node, dashboard, id and secret:
   0  it has left in good order, or is done
   1  it cannot be started, for example because the port or the data directory is in use
   2  the command line is wrong
@@ -41,9 +44,33 @@ Every option can also be given by the environment variable named with it. SMALTI
 pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
+
+    // The former names of two options. They are declared so that their variables are not ignored.
+    #[arg(long, short, env = "SMALTI_SECRET", global = true, hide = true)]
+    secret: Option<OsString>,
+    #[arg(long, env = "SMALTI_OPERATOR_SECRET", global = true, hide = true)]
+    operator_secret: Option<OsString>,
 }
 
 impl Arguments {
+    /// Returns an error message if a renamed option or its environment variable is set.
+    pub(crate) const fn renamed_option(&self) -> Option<&'static str> {
+        if self.secret.is_some() {
+            Some(
+                "--secret and SMALTI_SECRET are ambiguous and no longer supported; use one of:\n  \
+                 --network-secret (SMALTI_NETWORK_SECRET) to admit only nodes that share a secret\n  \
+                 --node-key (SMALTI_NODE_KEY) to set this node's identity, as --secret did",
+            )
+        } else if self.operator_secret.is_some() {
+            Some(
+                "--operator-secret and SMALTI_OPERATOR_SECRET were renamed; use --operator-key \
+                 (SMALTI_OPERATOR_KEY) or --operator-key-file",
+            )
+        } else {
+            None
+        }
+    }
+
     pub(crate) const fn verbosity(&self) -> Verbosity {
         match &self.command {
             Command::Node(node) => Verbosity {
@@ -53,6 +80,10 @@ impl Arguments {
             Command::Id(id) => Verbosity {
                 base: 1,
                 flags: id.logging,
+            },
+            Command::Secret(flags) => Verbosity {
+                base: 1,
+                flags: *flags,
             },
             Command::Inspect(inspect) => Verbosity {
                 base: 1,
@@ -87,9 +118,21 @@ pub(crate) enum Command {
     /// no peers to start, and leaves the network in good order.
     #[command(after_long_help = EXIT_CODES)]
     Node(NodeArguments),
-    /// Prints the id of the node or operator that has a secret key; without --secret, of a new key, which is printed too.
+    /// Print the id that belongs to a node key or an operator key
+    ///
+    /// Without a key, the command generates a new key and prints it together with its id.
+    ///
+    /// Example: smalti id --node-key-file operator.key
     #[command(after_long_help = EXIT_CODES)]
     Id(IdArguments),
+    /// Generate a random secret
+    ///
+    /// Prints 256 random bits as 64 hexadecimal digits. Use the output as a network secret, a group
+    /// secret, a node key or an operator key.
+    ///
+    /// Example: (umask 077; smalti secret > network.secret)
+    #[command(after_long_help = EXIT_CODES)]
+    Secret(LoggingFlags),
     /// Joins a network, prints how its peers, streams and groups stand and what is wrong, and leaves.
     #[command(after_long_help = EXIT_CODES)]
     Inspect(InspectArguments),
@@ -129,7 +172,7 @@ pub(crate) enum GroupCommand {
     /// The group does not need a quorum of its voters. Nodes that are down delete their data when
     /// they return. Requires an operator that the nodes name with `with_operators`.
     ///
-    /// Example: smalti group delete orders --operator-secret SECRET
+    /// Example: smalti group delete orders --operator-key-file operator.key
     Delete(OperatorArguments),
     /// Hands the leadership of a group to another voter, for example before its node is stopped.
     Transfer(OperatorArguments),
@@ -183,7 +226,7 @@ pub(crate) enum GroupCommand {
     /// Writes since the backup are lost. If the nodes are waiting for a group that no longer exists,
     /// the group is created from the backup.
     ///
-    /// Example: smalti group restore orders orders.backup --operator-secret SECRET
+    /// Example: smalti group restore orders orders.backup --operator-key-file operator.key
     Restore {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -230,17 +273,23 @@ pub(crate) struct OperatorArguments {
     #[command(flatten)]
     pub(crate) observer: ObserverArguments,
 
-    /// The operator's secret key, where the nodes know their operators by id: 64 hexadecimal digits, or any text, which is hashed to a key
-    /// [default: a new key].
+    /// Authenticate with this operator key [default: a new key]
     ///
-    /// Other users of this machine can read the command line: prefer the environment variable.
+    /// The key is 64 hexadecimal digits, or any other string, which is hashed to a key.
+    ///
+    /// Other users of this machine can read the command line, so prefer --operator-key-file.
+    #[arg(long, env = "SMALTI_OPERATOR_KEY", hide_env_values = true)]
+    #[arg(value_name = "KEY", value_parser = secret::parse)]
+    pub(crate) operator_key: Option<String>,
+
+    /// Read the operator key from a file
     #[arg(
         long,
-        env = "SMALTI_OPERATOR_SECRET",
-        hide_env_values = true,
-        value_name = "SECRET"
+        env = "SMALTI_OPERATOR_KEY_FILE",
+        conflicts_with = "operator_key"
     )]
-    pub(crate) operator_secret: Option<String>,
+    #[arg(value_name = "FILE", value_parser = secret::read_file)]
+    pub(crate) operator_key_file: Option<String>,
 
     /// The group, by its name or the beginning of its id, as `smalti inspect` shows them.
     #[arg(value_name = "GROUP")]
@@ -262,25 +311,39 @@ pub(crate) struct CommonArguments {
     #[arg(long, short, env = "SMALTI_NETWORK", value_name = "NAME")]
     pub(crate) network: String,
 
-    /// The secret that the network's nodes share, where it has one.
+    /// Set the secret that all nodes of the network share
     ///
-    /// Other users of this machine can read the command line: prefer the environment variable.
-    #[arg(
-        long,
-        env = "SMALTI_NETWORK_SECRET",
-        hide_env_values = true,
-        value_name = "SECRET"
-    )]
-    pub(crate) network_secret: Option<String>,
+    /// Only peers that prove the secret are admitted. Generate it with `smalti secret`.
+    ///
+    /// Other users of this machine can read the command line, so prefer --network-secret-file.
+    #[arg(long, env = "SMALTI_NETWORK_SECRET", hide_env_values = true)]
+    #[arg(value_name = "SECRET", value_parser = secret::parse)]
+    network_secret: Option<String>,
 
-    /// Another secret by which nodes are let in, while the network's secret is changed.
+    /// Read the network secret from a file
     #[arg(
         long,
-        env = "SMALTI_ACCEPTED_SECRET",
-        hide_env_values = true,
-        value_name = "SECRET"
+        env = "SMALTI_NETWORK_SECRET_FILE",
+        conflicts_with = "network_secret"
     )]
-    pub(crate) accepted_secret: Option<String>,
+    #[arg(value_name = "FILE", value_parser = secret::read_file)]
+    network_secret_file: Option<String>,
+
+    /// Also accept this network secret during a rotation
+    ///
+    /// Other users of this machine can read the command line, so prefer --accepted-secret-file.
+    #[arg(long, env = "SMALTI_ACCEPTED_SECRET", hide_env_values = true)]
+    #[arg(value_name = "SECRET", value_parser = secret::parse)]
+    accepted_secret: Option<String>,
+
+    /// Read the accepted secret from a file
+    #[arg(
+        long,
+        env = "SMALTI_ACCEPTED_SECRET_FILE",
+        conflicts_with = "accepted_secret"
+    )]
+    #[arg(value_name = "FILE", value_parser = secret::read_file)]
+    accepted_secret_file: Option<String>,
 
     /// Where to listen [default: all interfaces, a free port].
     #[arg(long, short, env = "SMALTI_LISTEN", value_name = "IP:PORT")]
@@ -288,6 +351,18 @@ pub(crate) struct CommonArguments {
 
     #[command(flatten)]
     pub(crate) logging: LoggingFlags,
+}
+
+impl CommonArguments {
+    pub(crate) fn network_secret(&self) -> Option<&str> {
+        let from_file = self.network_secret_file.as_deref();
+        self.network_secret.as_deref().or(from_file)
+    }
+
+    pub(crate) fn accepted_secret(&self) -> Option<&str> {
+        let from_file = self.accepted_secret_file.as_deref();
+        self.accepted_secret.as_deref().or(from_file)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -313,19 +388,15 @@ pub(crate) struct NodeArguments {
     #[arg(long, env = "SMALTI_NAME", value_name = "NAME")]
     pub(crate) name: Option<String>,
 
-    /// The node's secret key, so that it keeps its id: 64 hexadecimal digits, or any text, which is hashed
-    /// to a key [default: that of the data directory, or a new one at each start].
+    #[command(flatten)]
+    pub(crate) key: NodeKey,
+
+    /// Confirm that the network intentionally has no secret
     ///
-    /// Anybody who can guess it can be the node. Other users of this machine can read the command line: prefer the
-    /// environment variable.
-    #[arg(
-        long,
-        short,
-        env = "SMALTI_SECRET",
-        hide_env_values = true,
-        value_name = "SECRET"
-    )]
-    pub(crate) secret: Option<String>,
+    /// Any host that knows or guesses the name of an open network can join it. Without this flag, a
+    /// node that listens beyond loopback without a secret logs a warning.
+    #[arg(long, env = "SMALTI_OPEN_NETWORK")]
+    pub(crate) open_network: bool,
 
     /// A directory in which the node keeps its secret key, so that it has the same id at each start, and what its
     /// groups store. It is made where it is not there, for this network and this key; one node at a time has it.
@@ -385,17 +456,34 @@ pub(crate) struct IdArguments {
     #[command(flatten)]
     pub(crate) logging: LoggingFlags,
 
-    /// The secret key: 64 hexadecimal digits, or any text, which is hashed to a key.
+    #[command(flatten)]
+    pub(crate) key: NodeKey,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NodeKey {
+    /// Set the private key from which the node's id is derived
     ///
-    /// Other users of this machine can read the command line: prefer the environment variable.
-    #[arg(
-        long,
-        short,
-        env = "SMALTI_SECRET",
-        hide_env_values = true,
-        value_name = "SECRET"
-    )]
-    pub(crate) secret: Option<String>,
+    /// The key is 64 hexadecimal digits, or any other string, which is hashed to a key. It does not
+    /// restrict who can join the network. By default, a node uses the key in its data directory, or
+    /// a new key at each start.
+    ///
+    /// Other users of this machine can read the command line, so prefer --node-key-file.
+    #[arg(long, env = "SMALTI_NODE_KEY", hide_env_values = true)]
+    #[arg(value_name = "KEY", value_parser = secret::parse)]
+    node_key: Option<String>,
+
+    /// Read the node key from a file
+    #[arg(long, env = "SMALTI_NODE_KEY_FILE", conflicts_with = "node_key")]
+    #[arg(value_name = "FILE", value_parser = secret::read_file)]
+    node_key_file: Option<String>,
+}
+
+impl NodeKey {
+    pub(crate) fn get(&self) -> Option<SecretKey> {
+        let text = self.node_key.as_deref().or(self.node_key_file.as_deref());
+        text.map(secret::derive_key)
+    }
 }
 
 #[derive(Debug, Args)]
@@ -421,6 +509,14 @@ pub(crate) struct DashboardArguments {
         default_value = "127.0.0.1:8090"
     )]
     pub(crate) http: SocketAddr,
+
+    /// Also serve the page under this host name
+    ///
+    /// To prevent DNS rebinding, the dashboard rejects a request unless its Host header is an IP
+    /// address, localhost or an allowed name. Repeat the option, or separate names with commas.
+    #[arg(long, env = "SMALTI_ALLOWED_HOST", value_name = "HOST")]
+    #[arg(value_delimiter = ',', value_parser = dashboard::parse_host)]
+    pub(crate) allowed_host: Vec<String>,
 }
 
 /// What all commands take that look into a network.

@@ -1,21 +1,16 @@
-//! `smalti id`: the id that belongs to a secret key.
+//! `smalti id`: prints the id that belongs to a key.
 
-use smalti::{Random as _, SecretKey};
+use smalti::SecretKey;
 
 use crate::args::IdArguments;
-use crate::{Failure, print};
+use crate::{Failure, print, secret};
 
-/// Prints the id alone where a key is given, and else a new key too.
+/// Prints the id of the given key. Without a key, prints a new key and its id.
 pub(crate) fn run(arguments: &IdArguments) -> Result<(), Failure> {
-    let Some(secret) = &arguments.secret else {
-        let key = SecretKey::random();
-        let secret: String = key
-            .as_bytes()
-            .iter()
-            .map(|it| format!("{it:02x}"))
-            .collect();
-        return print(&format!("secret: {secret}\nid: {}\n", key.peer_id()));
-    };
-    let key = SecretKey::from(secret.as_str());
-    print(&format!("{}\n", key.peer_id()))
+    if let Some(key) = arguments.key.get() {
+        return print(&format!("{}\n", key.peer_id()));
+    }
+    let key = secret::generate();
+    let id = SecretKey::from(key.as_str()).peer_id();
+    print(&format!("key: {key}\nid: {id}\n"))
 }

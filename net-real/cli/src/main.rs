@@ -7,6 +7,7 @@ mod id;
 mod inspect;
 mod node;
 mod observer;
+mod secret;
 mod ticket;
 mod top;
 
@@ -21,6 +22,9 @@ use crate::args::{Arguments, Command, Verbosity};
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if let Some(message) = arguments.renamed_option() {
+        return fail(&Failure::Impossible(message.to_owned()), 2);
+    }
     start_logging(arguments.verbosity());
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -36,6 +40,7 @@ fn main() -> ExitCode {
         Command::Group { command } => judged(runtime.block_on(group::run(command))),
         Command::Id(arguments) => ended(id::run(&arguments)),
         Command::Inspect(arguments) => judged(runtime.block_on(inspect::run(arguments))),
+        Command::Secret(_) => ended(secret::run()),
         Command::Ticket(arguments) => judged(ticket::run(arguments)),
         Command::Top(arguments) => judged(runtime.block_on(top::run(arguments))),
     }
@@ -102,9 +107,12 @@ impl Failure {
     /// The exit code of a node that has failed by it.
     const fn code(&self) -> u8 {
         match self {
-            Self::Start(network::Error::BootstrapWithoutId(_) | network::Error::InvalidName(_)) => {
-                2
-            }
+            Self::Start(
+                network::Error::BootstrapWithoutId(_)
+                | network::Error::InvalidName(_)
+                | network::Error::AcceptedSecretWithoutPrimary
+                | network::Error::OpenNetworkWithSecret,
+            ) => 2,
             Self::Executor(_)
             | Self::Start(_)
             | Self::Signals(_)

@@ -12,8 +12,11 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
         .with_bootstrap(arguments.bootstrap)
         .with_tags(arguments.tag);
     let mut builder = configure(&arguments.common).with_discovery(config);
-    if let Some(secret) = &arguments.secret {
-        builder = builder.with_secret_key(secret.as_str());
+    if let Some(key) = arguments.key.get() {
+        builder = builder.with_secret_key(key);
+    }
+    if arguments.open_network {
+        builder = builder.with_open_network();
     }
     if let Some(seconds) = arguments.bootstrap_wait {
         builder = builder.with_bootstrap_wait(Duration::from_secs(seconds.into()));
@@ -46,10 +49,10 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
 /// What all commands configure alike.
 pub(crate) fn configure(common: &CommonArguments) -> NetworkBuilder {
     let mut builder = Network::builder(common.network.as_str()).with_addresses(common.listen);
-    if let Some(secret) = &common.network_secret {
+    if let Some(secret) = common.network_secret() {
         builder = builder.with_network_secret(secret);
     }
-    if let Some(secret) = &common.accepted_secret {
+    if let Some(secret) = common.accepted_secret() {
         builder = builder.with_accepted_secret(secret);
     }
     builder

@@ -17,7 +17,7 @@ pub(crate) async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Answers clients for as long as it is polled.
 pub(crate) async fn serve(listener: TcpListener, metrics: Metrics) {
-    http::serve(listener, move |path| answer(path, &metrics)).await;
+    http::serve(listener, move |target| answer(target.path, &metrics)).await;
 }
 
 fn answer(path: &str, metrics: &Metrics) -> Answer {

@@ -13,10 +13,13 @@ mod features;
 mod functions;
 mod groups;
 #[cfg(feature = "prometheus")]
+mod http;
+#[cfg(feature = "prometheus")]
 mod metrics;
 #[cfg(feature = "mdns")]
 mod nearby;
 mod nodes;
 mod relays;
 mod router;
+mod secrets;
 mod streams;

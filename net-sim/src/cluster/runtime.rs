@@ -171,7 +171,11 @@ impl Stores for SimRuntime {
     }
 }
 
-impl Backend for SimRuntime {}
+impl Backend for SimRuntime {
+    fn is_simulated(&self) -> bool {
+        true
+    }
+}
 
 impl Transport for SimRuntime {
     fn bind(&self, config: EndpointConfig) -> BoxFuture<'_, Result<Arc<dyn Endpoint>, BindError>> {

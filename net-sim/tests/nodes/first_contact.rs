@@ -89,3 +89,14 @@ fn a_node_warns_once_if_it_looks_for_peers_and_finds_none() {
     assert_eq!(isolated(2, |builder| builder), 0);
     assert_eq!(isolated(1, NetworkBuilder::no_auto_bootstrap), 0);
 }
+
+#[test]
+fn simulated_hosts_do_not_warn_about_secrets() {
+    let short = |builder: NetworkBuilder| builder.with_network_secret("short");
+    let simulation = Simulation::new(1)
+        .without_bootstrap()
+        .host("open", async |_| Ok(()))
+        .host_with("closed", short, async |_| Ok(()));
+    let log = warnings(|| drop(simulation.run().expect("the hosts finish")));
+    assert!(!log.contains("secret"), "{log}");
+}

@@ -215,6 +215,7 @@ impl NetworkBuilder {
             .build()?;
         self.bonds.validate()?;
         self.naming.validate()?;
+        self.validate_secrets()?;
         match config.bootstrap.iter().find(|peer| peer.id.is_none()) {
             Some(peer) if self.network_secret.is_none() => {
                 Err(Error::BootstrapWithoutId(peer.clone()))

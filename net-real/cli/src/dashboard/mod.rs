@@ -1,9 +1,10 @@
 //! `smalti dashboard`: a page in the browser that shows how a network stands, as it changes.
 
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use smalti::http::{self, Answer, StatusCode};
+use smalti::http::{self, Answer, StatusCode, Target};
 use smalti::select;
 use smalti_base::sync::IgnorePoison;
 use tokio::net::TcpListener;
@@ -28,8 +29,9 @@ pub(crate) async fn run(arguments: DashboardArguments) -> Result<(), Failure> {
         let state = Arc::new(Mutex::new(observer.observe().await.to_json()));
         print(&format!("http://{address}\n"))?;
         let shown = state.clone();
+        let hosts = arguments.allowed_host;
         select! {
-            () = http::serve(listener, move |path| answer(path, &shown)) => Ok(()),
+            () = http::serve(listener, move |target| answer(target, &hosts, &shown)) => Ok(()),
             () = look(observer, &state) => Ok(()),
         }
     });
@@ -49,8 +51,31 @@ async fn look(observer: &mut Observer, state: &Mutex<String>) {
     }
 }
 
-fn answer(path: &str, state: &Mutex<String>) -> Answer {
-    let (kind, text) = match path {
+/// Returns whether the dashboard may be requested under the name `host`.
+///
+/// In a DNS rebinding attack, a web page points its own host name at the dashboard and then reads
+/// the state. An attacker cannot rebind an IP address or `localhost`.
+fn is_allowed(host: &str, allowed: &[String]) -> bool {
+    let mut names = allowed.iter().map(String::as_str).chain(["localhost"]);
+    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        || names.any(|name| name.eq_ignore_ascii_case(host))
+}
+
+/// Parses a value of `--allowed-host`. A URL or a name with a port would never match.
+pub(crate) fn parse_host(text: &str) -> Result<String, String> {
+    let is_valid = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
+    if text.is_empty() || !text.chars().all(is_valid) {
+        return Err("expected a host name without a scheme or a port".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
+fn answer(target: Target<'_>, allowed_hosts: &[String], state: &Mutex<String>) -> Answer {
+    if !target.host.is_some_and(|it| is_allowed(it, allowed_hosts)) {
+        let reason = "host not allowed; use an IP address or localhost, or pass --allowed-host";
+        return Answer::plain(StatusCode::FORBIDDEN, reason);
+    }
+    let (kind, text) = match target.path {
         "/" => ("text/html; charset=utf-8", PAGE.to_owned()),
         "/state" => {
             let state = state.lock().ignore_poison();

@@ -7,7 +7,6 @@ mod progress;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use smalti::SecretKey;
 use smalti::groups::{Operation, OperationError, OperationRefused};
 use tokio::sync::oneshot;
 
@@ -15,7 +14,7 @@ pub(crate) use self::plan::Action;
 use self::plan::Plan;
 use crate::args::{GroupCommand, OperatorArguments};
 use crate::observer::{Observer, observe};
-use crate::{Failure, print};
+use crate::{Failure, print, secret};
 
 /// How long the group has for it: a lost quorum is certain to its members after a few seconds.
 const DONE_WITHIN: Duration = Duration::from_secs(30);
@@ -28,12 +27,14 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
     let (arguments, action) = command.into_parts();
     let OperatorArguments {
         observer,
-        operator_secret,
+        operator_key,
+        operator_key_file,
         group,
         dry_run,
         yes,
     } = arguments;
-    let key = operator_secret.map(|secret| SecretKey::from(secret.as_str()));
+    let key = operator_key.or(operator_key_file);
+    let key = key.as_deref().map(secret::derive_key);
     observe(observer, key, async |observer| {
         if let Action::Backup(file) | Action::Restore(file) = &action {
             let wishes = backup::Wishes {

@@ -84,6 +84,10 @@ pub(crate) async fn observe<R>(
     let mut builder = configure(&arguments.common)
         .without_name()
         .with_discovery(config);
+    if arguments.common.network_secret().is_none() {
+        // The nodes of the network log the warning. An observer cannot fix its cause.
+        builder = builder.with_open_network();
+    }
     if let Some(key) = key {
         builder = builder.with_secret_key(key);
     }

@@ -184,7 +184,7 @@ async fn an_operator_creates_deletes_and_restores_a_group() {
                 LISTEN[0],
                 LISTEN[1],
             ])
-            .env("SMALTI_OPERATOR_SECRET", OPERATOR)
+            .env("SMALTI_OPERATOR_KEY", OPERATOR)
             .output();
         let output = output.await.unwrap();
         let printed = text(&output.stdout) + &text(&output.stderr);
@@ -243,7 +243,7 @@ async fn an_operator_hands_over_the_leadership_of_a_group() {
         let output = tokio::process::Command::from(smalti(&["group"]))
             .args(arguments)
             .args(["-n", "operated", "-b", &bootstrap, LISTEN[0], LISTEN[1]])
-            .env("SMALTI_OPERATOR_SECRET", OPERATOR)
+            .env("SMALTI_OPERATOR_KEY", OPERATOR)
             .stdin(Stdio::null())
             .output();
         let output = output.await.unwrap();
@@ -312,7 +312,7 @@ fn everything_can_come_from_the_environment() {
     let mut command = smalti(&["node"]);
     command.envs([
         ("SMALTI_NETWORK", "environment"),
-        ("SMALTI_SECRET", "stable"),
+        ("SMALTI_NODE_KEY", "stable"),
         ("SMALTI_LISTEN", "127.0.0.1:0"),
         ("SMALTI_TAG", "a,b"),
         ("SMALTI_QUIET", "true"),
@@ -412,10 +412,10 @@ fn a_port_that_is_taken_is_named() {
 }
 
 /// A directory that is removed when the test ends.
-struct Scratch(PathBuf);
+pub(crate) struct Scratch(pub(crate) PathBuf);
 
 impl Scratch {
-    fn new(test: &str) -> Self {
+    pub(crate) fn new(test: &str) -> Self {
         let name = format!("smalti-{test}-{}", std::process::id());
         Self(std::env::temp_dir().join(name))
     }
@@ -463,7 +463,7 @@ fn a_data_directory_keeps_the_nodes_id_and_belongs_to_one_node_of_one_network() 
         "it belongs to network",
     );
     refused(
-        &["-n", "kept", "-d", directory, "--secret", "another"],
+        &["-n", "kept", "-d", directory, "--node-key", "another"],
         "it belongs to peer",
     );
 }
@@ -633,8 +633,8 @@ fn keys_are_made_and_their_ids_shown() {
         let line = made.lines().find_map(|line| line.strip_prefix(label));
         line.unwrap().to_owned()
     };
-    let (secret, id) = (value("secret: "), value("id: "));
-    assert_eq!(said(&["--secret", &secret]).trim(), id);
+    let (secret, id) = (value("key: "), value("id: "));
+    assert_eq!(said(&["--node-key", &secret]).trim(), id);
     assert_eq!(SecretKey::from(secret.as_str()).peer_id().to_string(), id);
 }
 

@@ -5,12 +5,17 @@ use std::net::TcpStream;
 
 use crate::command::{LISTEN, Node, smalti};
 
-fn get(address: &str, path: &str) -> String {
+fn request(address: &str, host: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).expect("it listens");
-    let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).expect("it reads");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).expect("it answers");
+    answer
+}
+
+fn get(address: &str, path: &str) -> String {
+    let answer = request(address, address, path);
     let (head, text) = answer.split_once("\r\n\r\n").expect("there is a head");
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
     text.to_owned()
@@ -31,4 +36,29 @@ fn the_page_needs_nothing_from_elsewhere_and_the_state_has_all_nodes() {
     assert_eq!(state["name"], "drawn");
     assert_eq!(state["peers"][0]["tags"][0], "corn");
     assert_eq!(state["problems"].as_array().map(Vec::len), Some(0));
+}
+
+#[test]
+fn only_allowed_hosts_are_served() {
+    let node = Node::start(&["-n", "rebinding", LISTEN[0], LISTEN[1]]);
+    let mut command = smalti(&["dashboard", "-n", "rebinding", "-b", &node.line]);
+    command.args(LISTEN).args(["--http", "127.0.0.1:0"]);
+    command.args(["--allowed-host", "ops.example"]);
+    let dashboard = Node::spawn(command);
+    let address = dashboard.line.strip_prefix("http://").expect("it is a URL");
+    for (host, status) in [
+        ("localhost:8090", 200),
+        ("[::1]:8090", 200),
+        ("192.0.2.7", 200),
+        ("OPS.example:443", 200),
+        ("rebound.example", 403),
+        ("localhost.rebound.example", 403),
+        ("127.0.0.1.rebound.example:8090", 403),
+        ("", 403),
+    ] {
+        let answer = request(address, host, "/state");
+        let expected = format!("HTTP/1.1 {status} ");
+        assert!(answer.starts_with(&expected), "{host}: {answer}");
+        assert_eq!(answer.contains("peers"), status == 200, "{host}: {answer}");
+    }
 }

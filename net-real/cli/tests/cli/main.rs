@@ -3,6 +3,7 @@
 
 mod command;
 mod dashboard;
+mod secrets;
 #[path = "../../../../examples/tests/terminal/mod.rs"]
 mod terminal;
 mod top;

@@ -141,7 +141,7 @@ impl<'a> Cluster<'a> {
         let other = self.place.other.filter(|_| is_other);
         let program = other.map_or_else(std::env::current_exe, |it| Ok(it.to_owned()))?;
         let mut command = self.place.hosts.node_command(number, &program);
-        command.args(["--secret", &secret(number, key)]);
+        command.args(["--node-key", &secret(number, key)]);
         // Older builds, which the upgrade schedules start, do not have this option.
         if workload != Workload::Map {
             command.args(["--workload", &name(&workload)]);

@@ -91,7 +91,7 @@ enum Command {
 #[derive(Args)]
 struct NodeOptions {
     #[arg(long)]
-    secret: String,
+    node_key: String,
     #[arg(long)]
     listen: SocketAddr,
     #[arg(long)]

@@ -63,7 +63,7 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
             .no_auto_bootstrap()
             .with_discovery(settings.discovery)
             .with_groups(settings.groups)
-            .with_secret_key(options.secret.as_str())
+            .with_secret_key(options.node_key.as_str())
             .with_addresses([options.listen])
             .with_bootstrap(options.bootstrap.clone());
         if let Some(directory) = &options.directory {

@@ -1,0 +1,53 @@
+//! Checks of the network secret and the node key.
+
+use smalti_base::id::SecretKey;
+
+use super::NetworkBuilder;
+use crate::network::handle::Error;
+
+impl NetworkBuilder {
+    /// The length in bytes below which a [network secret](Self::with_network_secret) causes a
+    /// warning.
+    pub const RECOMMENDED_SECRET_LEN: usize = 16;
+
+    /// Rejects settings that appear to protect the node but do not.
+    pub(super) fn validate_secrets(&self) -> Result<(), Error> {
+        // An unset variable in a script or a manifest expands to an empty string.
+        if self.secrets().any(|secret| secret.trim().is_empty()) {
+            return Err(Error::EmptySecret);
+        }
+        let is_empty = |key: &SecretKey| key.peer_id() == SecretKey::from("").peer_id();
+        if self.secret_key.as_ref().is_some_and(is_empty) {
+            return Err(Error::EmptyKey);
+        }
+        match self.network_secret {
+            // The node would admit every peer that knows the network id.
+            None if !self.accepted_secrets.is_empty() => Err(Error::AcceptedSecretWithoutPrimary),
+            Some(_) if self.is_open => Err(Error::OpenNetworkWithSecret),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the warning about a missing or short secret, if one applies.
+    pub(super) fn secret_warning(&self) -> Option<&'static str> {
+        let is_short = |secret: &String| secret.len() < Self::RECOMMENDED_SECRET_LEN;
+        if self.secrets().any(is_short) {
+            return Some(
+                "network secret is short and can be guessed offline; generate one with \
+                 `smalti secret`",
+            );
+        }
+        let mut addresses = self.addresses.iter();
+        let is_loopback =
+            !self.addresses.is_empty() && addresses.all(|it| it.ip().to_canonical().is_loopback());
+        (self.network_secret.is_none() && !self.is_open && !is_loopback).then_some(
+            "network has no secret, so any host that knows or guesses its name can join; set \
+             with_network_secret (--network-secret), or confirm with with_open_network \
+             (--open-network)",
+        )
+    }
+
+    fn secrets(&self) -> impl Iterator<Item = &String> {
+        self.network_secret.iter().chain(&self.accepted_secrets)
+    }
+}
