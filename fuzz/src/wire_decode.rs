@@ -17,7 +17,7 @@ use smalti_base::schema::{Difference, Schema};
 use smalti_base::time::WallTime;
 use smalti_base::wire::{
     FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, HelloContext, NetworkSecret, PeerAddr, Side,
-    WIRE_VERSIONS, append_frame, decode, encode,
+    append_frame, decode, encode,
 };
 use smalti_consensus as consensus;
 use smalti_consensus::{
@@ -316,16 +316,9 @@ pub fn seeds() -> Vec<Seed> {
     add("frames-three", &framed);
     add("frames-too-long", &[2, 0, 0xff, 0xff, 0xff, 0xff]);
 
-    for (name, proof) in [
-        ("hello-open", None),
-        ("hello-closed", Some(SECRET.prove(Side::Dialer, &CONTEXT))),
-    ] {
-        let hello = Hello {
-            network: CONTEXT.network,
-            versions: WIRE_VERSIONS,
-            incarnation: Incarnation::from_bytes([3; 16]),
-            proof,
-        };
+    for (name, secret) in [("hello-open", None), ("hello-closed", Some(&*SECRET))] {
+        let incarnation = Incarnation::from_bytes([3; 16]);
+        let hello = Hello::new(Side::Dialer, &CONTEXT, secret, incarnation);
         add(name, &encode(&hello).expect("a hello can be encoded"));
     }
 

@@ -26,6 +26,8 @@ pub struct Catalog {
     max_rtt: Option<Duration>,
     /// Records whose peer is alive, this node's own among them.
     alive: usize,
+    /// The encoded size of all signed entries.
+    bytes: usize,
     sums: Sums,
 }
 
@@ -222,6 +224,11 @@ impl Catalog {
         self.signed.len()
     }
 
+    /// Returns the encoded size of all signed entries, including tombstones.
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// The first peer at or after `start`, going round at the end.
     pub(super) fn next_from(&self, start: &PeerId) -> Option<&Record> {
         let after = self.signed.get_next(start);
@@ -239,6 +246,7 @@ impl Catalog {
         place: Instant,
     ) -> Option<Record> {
         self.sums.insert(&entry);
+        self.bytes += entry.wire_len();
         self.alive += usize::from(entry.status == Status::Alive);
         let record = Record {
             version: entry.version,
@@ -249,6 +257,7 @@ impl Catalog {
         let replaced = self.signed.insert(record.entry.id, record);
         if let Some(replaced) = &replaced {
             self.sums.remove(&replaced.entry);
+            self.bytes -= replaced.entry.wire_len();
             self.alive -= usize::from(replaced.entry.status == Status::Alive);
         }
         replaced
@@ -257,6 +266,7 @@ impl Catalog {
     pub(super) fn remove(&mut self, peer: &PeerId) -> Option<Record> {
         let record = self.signed.remove(peer)?;
         self.sums.remove(&record.entry);
+        self.bytes -= record.entry.wire_len();
         self.alive -= usize::from(record.entry.status == Status::Alive);
         self.rtts.remove(peer);
         Some(record)

@@ -23,6 +23,12 @@ use super::messages::{Aged, EntryId};
 
 /// The most peers in a catalog, tombstones included.
 pub(super) const PEERS_MAX: usize = 65_536;
+/// The maximum encoded size of all entries, in bytes. Any member can generate keys, and the count
+/// alone would let it store 4 GB on every node.
+const BYTES_MAX: usize = 64 << 20;
+/// The size by which a known entry may grow in a full catalog, up to twice the limit. A renewal can
+/// be a few bytes longer, and rejecting it would let the entry of a live peer expire.
+const RENEWAL_GROWTH_MAX: usize = 32;
 /// The most entries that were inserted by hand.
 pub(super) const UNSIGNED_MAX: usize = 1_024;
 /// The most purged entries that are remembered, the oldest forgotten first.
@@ -147,7 +153,14 @@ impl Records {
         if grave.is_some_and(|grave| grave.bars(&entry, expires)) {
             return Err(Refusal::Stale);
         }
-        if known.is_none() && self.catalog.len() >= PEERS_MAX {
+        let known_len = known.map_or(0, |record| record.entry.wire_len());
+        let growth = entry.wire_len().saturating_sub(known_len);
+        let bytes_max = match growth {
+            ..=RENEWAL_GROWTH_MAX => 2 * BYTES_MAX,
+            _ => BYTES_MAX,
+        };
+        let is_too_large = growth > 0 && self.catalog.bytes() + growth > bytes_max;
+        if is_too_large || (known.is_none() && self.catalog.len() >= PEERS_MAX) {
             return Err(Refusal::Full);
         }
         Ok(match self.put(expires, entry) {

@@ -10,8 +10,8 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_consensus::{Generation, Index, Role, Term};
 
-use crate::connections::link::{Link, Protocol};
-use crate::connections::{Connections, LinkError, Listener};
+use crate::connections::link::{Access, Link, Protocol};
+use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::metrics::GroupMetrics;
@@ -22,6 +22,9 @@ use crate::task::Tasks;
 
 /// The most that is told and taken in of one node: groups, streams, functions, names and consumers together.
 const REPORTS_MAX: usize = 10_000;
+
+/// The estimated memory of one report, in bytes.
+const REPORT_BYTES: usize = 512;
 
 /// The longest name that is told, in bytes. The rest is cut off.
 const NAME_LEN_MAX: usize = 100;
@@ -34,6 +37,7 @@ pub(crate) struct Inspections;
 
 impl Protocol for Inspections {
     const ALPN: Alpn = Alpn::new("/smalti/inspections/2");
+    const ACCESS: Access = Access::Network;
     const MESSAGE_LEN_MAX: usize = 64 << 10;
     type Message = Message;
 }
@@ -287,18 +291,19 @@ impl Inspected {
 }
 
 /// Answers peers for as long as the node runs.
-pub(crate) async fn serve(tasks: Tasks, inspected: Inspected, mut listener: Listener<Inspections>) {
-    while let Some(link) = listener.accept().await {
-        tasks.spawn("answer inspection", answer(link, inspected.clone()));
-    }
+pub(crate) async fn serve(tasks: Tasks, inspected: Inspected, listener: Listener<Inspections>) {
+    let answer = |link, request, permit| answer(link, request, permit, inspected);
+    listener.serve(tasks, "answer inspection", answer).await;
 }
 
-async fn answer(mut link: Link<Inspections>, inspected: Inspected) {
-    let Ok(Some(Message::Ask)) = link.recv().await else {
+async fn answer(link: Link<Inspections>, request: Message, permit: Permit, inspected: Inspected) {
+    let Message::Ask = request else {
         return;
     };
+    let reports: Vec<Message> = inspected.answer().collect();
+    permit.charge(reports.len() * REPORT_BYTES);
     let (mut sender, _receiver) = link.split();
-    for report in inspected.answer() {
+    for report in reports {
         if let Err(error) = sender.send(&report).await {
             tracing::debug!(peer = %sender.peer().short(), %error, "an inspection was not answered");
             return;

@@ -11,6 +11,7 @@ use smalti_base::id::{NetworkId, PeerId};
 use smalti_base::time::Duration;
 
 use crate::connections::Connections;
+pub use crate::connections::RefusalReason;
 use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::Groups;
@@ -51,6 +52,8 @@ pub struct Reading {
     pub clock_behind: Duration,
     /// How often peers have broken a protocol.
     pub violations: u64,
+    /// The number of refused connections and requests, for every reason.
+    pub refusals: BTreeMap<RefusalReason, u64>,
     /// How long it took to write to disk, with the sync; `None` without a data directory.
     pub disk_writes: Option<Durations>,
     /// The streams that the node has produced or consumed.
@@ -93,6 +96,7 @@ impl Metrics {
                 .collect(),
             clock_behind: self.discovery.clock_behind(),
             violations: self.violations(),
+            refusals: self.connections.refusals(),
             disk_writes: self.store.as_ref().map(Store::writes),
             streams: self.streams.metrics(),
             groups: self.groups.metrics(),

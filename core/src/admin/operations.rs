@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::wire::Alpn;
 
-use crate::connections::link::{Link, Protocol};
-use crate::connections::{Connections, LinkError, Listener};
+use crate::connections::link::{Access, Link, Protocol};
+use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::groups::{Backup, BackupError, Groups, NotABackup, Operation, OperationRefused};
 use crate::task::Tasks;
 
@@ -25,6 +25,7 @@ pub(crate) struct Operations;
 
 impl Protocol for Operations {
     const ALPN: Alpn = Alpn::new("/smalti/operations/1");
+    const ACCESS: Access = Access::Operators;
     const MESSAGE_LEN_MAX: usize = PART_LEN + (1 << 10);
     type Message = Message;
 }
@@ -77,22 +78,22 @@ pub(crate) async fn serve(
     tasks: Tasks,
     groups: Groups,
     operators: Operators,
-    mut listener: Listener<Operations>,
+    listener: Listener<Operations>,
 ) {
-    while let Some(link) = listener.accept().await {
-        tasks.spawn(
-            "answer an operator",
-            answer(link, groups.clone(), operators.clone()),
-        );
-    }
+    let answer = |link, request, permit| answer(link, request, permit, groups, operators);
+    listener.serve(tasks, "answer an operator", answer).await;
 }
 
-async fn answer(mut link: Link<Operations>, groups: Groups, operators: Operators) {
+async fn answer(
+    mut link: Link<Operations>,
+    question: Message,
+    permit: Permit,
+    groups: Groups,
+    operators: Operators,
+) {
     let operator = link.peer();
-    let answered = match link.recv().await {
-        Ok(Some(question)) => obey(&mut link, &groups, &operators, question).await,
-        _ => return,
-    };
+    drop(permit);
+    let answered = obey(&mut link, &groups, &operators, question).await;
     if let Err(error) = answered {
         tracing::debug!(operator = %operator.short(), %error, "an operator was not answered");
         return;

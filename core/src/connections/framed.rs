@@ -11,6 +11,9 @@ use crate::runtime::{RecvStream, SendStream, StreamError};
 /// How much is taken from a stream at a time, in bytes.
 const READ_LEN: usize = 64 * 1_024;
 
+/// The size of a read before a request has been accepted, in bytes.
+const FIRST_READ_LEN: usize = 2 * 1_024;
+
 /// Reads frames from a stream. Holds at most one incomplete frame and one read beyond it.
 pub(crate) struct FrameReader {
     stream: Box<dyn RecvStream>,
@@ -50,7 +53,20 @@ impl FrameReader {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, FrameReadError>> {
-        self.poll_by(cx, FrameBuffer::next_frame)
+        self.poll_by(cx, READ_LEN, FrameBuffer::next_frame)
+    }
+
+    /// Like [`poll_next`](Self::poll_next), but reads little beyond the end of the frame.
+    pub(crate) fn poll_first(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, FrameReadError>> {
+        self.poll_by(cx, FIRST_READ_LEN, FrameBuffer::next_frame)
+    }
+
+    /// Returns the number of bytes that were read from the stream but not returned yet.
+    pub(crate) fn buffered(&self) -> usize {
+        self.frames.len()
     }
 
     /// The same in the chunks that it has arrived in.
@@ -58,12 +74,13 @@ impl FrameReader {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Chunks>, FrameReadError>> {
-        self.poll_by(cx, FrameBuffer::next_frame_in_chunks)
+        self.poll_by(cx, READ_LEN, FrameBuffer::next_frame_in_chunks)
     }
 
     fn poll_by<T>(
         &mut self,
         cx: &mut Context<'_>,
+        read_len: usize,
         next: impl Fn(&mut FrameBuffer) -> Result<Option<T>, FrameError>,
     ) -> Poll<Result<Option<T>, FrameReadError>> {
         loop {
@@ -77,7 +94,7 @@ impl FrameReader {
                     Err(FrameReadError::Truncated)
                 });
             }
-            match self.stream.poll_read(cx, &mut self.chunks, READ_LEN) {
+            match self.stream.poll_read(cx, &mut self.chunks, read_len) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(Some(_))) => {
                     self.chunks

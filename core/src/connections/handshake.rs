@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use smalti_base::id::{Incarnation, NetworkId, PeerId};
 use smalti_base::wire::{
-    HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, NetworkSecret, Side, WIRE_VERSIONS,
-    decode, encode_frame,
+    HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, NetworkSecret, Side, decode,
+    encode_frame,
 };
 
 use super::LinkError;
@@ -65,10 +65,13 @@ async fn run(
         Side::Dialer => {
             say(&mut send, side, &context, local, local.secrets.first()).await?;
             let (greeted, _) = hear(&mut frames, connection, &context, local).await?;
+            connection.admit();
             Ok(greeted)
         }
         Side::Acceptor => {
             let (greeted, proved) = hear(&mut frames, connection, &context, local).await?;
+            // The new limits travel with the hello, so the dialer need not wait for them.
+            connection.admit();
             // The dialer may not know the others yet.
             say(&mut send, side, &context, local, proved).await?;
             Ok(greeted)
@@ -101,12 +104,7 @@ async fn say(
     local: &LocalIdentity,
     secret: Option<&NetworkSecret>,
 ) -> Result<(), LinkError> {
-    let hello = Hello {
-        network: local.network,
-        versions: WIRE_VERSIONS,
-        incarnation: local.incarnation,
-        proof: secret.map(|secret| secret.prove(side, context)),
-    };
+    let hello = Hello::new(side, context, secret, local.incarnation);
     let mut frame = BytesMut::new();
     encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
     write_all(send, &mut frame.freeze()).await?;

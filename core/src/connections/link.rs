@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
@@ -26,10 +27,29 @@ const SILENT_FOR: Duration = Duration::from_millis(300);
 /// Payloads up to this length, in bytes, are copied so that they go out with what is before them.
 const COPIED_MAX: usize = 16 << 10;
 
+/// The peers that may use a protocol.
+///
+/// Every protocol requires the network id and secret, which the hello proves. The variants name
+/// the additional check that the protocol applies to each request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Access {
+    /// Every member of the network.
+    Network,
+    /// The holders of the tickets that the stream or function requires.
+    Tickets,
+    /// The peers that prove the keys of the group.
+    GroupKeys,
+    /// The named operators or, if the node names none, the peers that may write to the group.
+    Operators,
+}
+
 /// What two ends of a [`Link`] agree on at compile time.
 pub trait Protocol: Send + Sync + 'static {
     /// Names the protocol and its version in the TLS handshake.
     const ALPN: Alpn;
+    /// The peers that may use the protocol. The threat model's test covers each declaration.
+    const ACCESS: Access;
     /// The longest encoded message, in bytes. A peer that sends a longer one is disconnected.
     const MESSAGE_LEN_MAX: usize;
     /// The messages, in both directions.
@@ -83,6 +103,23 @@ impl<P: Protocol> Link<P> {
     /// [`LinkError`] where the link is lost or the peer breaks the protocol.
     pub async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
         self.receiver.recv().await
+    }
+
+    /// Polls for the first message, and passes the bytes that it occupies so far to `charge`.
+    pub(super) fn poll_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        charge: impl Fn(usize),
+    ) -> Poll<Result<Option<P::Message>, LinkError>> {
+        let receiver = &mut self.receiver;
+        let polled = receiver.frames.poll_first(cx);
+        let frame_len = match &polled {
+            Poll::Ready(Ok(Some(frame))) => frame.len(),
+            _ => 0,
+        };
+        charge(frame_len + receiver.frames.buffered());
+        let frame = receiver.check(ready!(polled))?;
+        Poll::Ready(frame.map(|frame| receiver.decode(&frame)).transpose())
     }
 
     /// What keeps its connection.
@@ -227,18 +264,23 @@ impl<P: Protocol> LinkReceiver<P> {
     /// [`LinkError`] where the link is lost. Where the peer breaks the protocol, its connection is closed with
     /// the code that says how.
     pub async fn recv(&mut self) -> Result<Option<P::Message>, LinkError> {
-        let Some(frame) = self.recv_frame().await? else {
-            return Ok(None);
-        };
-        match decode(&frame) {
-            Ok(message) => Ok(Some(message)),
-            Err(error) => Err(self.violation(error.into())),
-        }
+        let frame = self.recv_frame().await?;
+        frame.map(|frame| self.decode(&frame)).transpose()
+    }
+
+    fn decode(&self, frame: &Bytes) -> Result<P::Message, LinkError> {
+        decode(frame).map_err(|error| self.violation(error.into()))
     }
 
     /// The next frame as it came, for protocols that decode it elsewhere.
     pub(crate) async fn recv_frame(&mut self) -> Result<Option<Bytes>, LinkError> {
-        match self.frames.next().await {
+        let read = self.frames.next().await;
+        self.check(read)
+    }
+
+    /// Closes the connection if a read has failed because of a protocol violation.
+    fn check<T>(&self, read: Result<T, FrameReadError>) -> Result<T, LinkError> {
+        match read {
             Ok(frame) => Ok(frame),
             Err(FrameReadError::Stream(error)) => Err(error.into()),
             Err(FrameReadError::Frame(error)) => Err(self.violation(error.into())),

@@ -9,6 +9,8 @@ mod handshake;
 mod lease;
 pub(crate) mod link;
 mod names;
+mod refusals;
+mod requests;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,23 +23,23 @@ pub use error::LinkError;
 pub(crate) use handshake::LocalIdentity;
 use lease::Admitted;
 pub(crate) use lease::Lease;
+pub use refusals::RefusalReason;
+use requests::Limits;
+pub(crate) use requests::Permit;
 use smalti_base::crossing;
 use smalti_base::crossing::Verdict;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
-use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, PeerAddr};
+use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
 use smalti_discovery::BootstrapPeer;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use crate::connections::link::{Link, Protocol};
-use crate::runtime::{BiStream, Connection, ConnectionError, Endpoint};
+use crate::connections::link::{Access, Link, Protocol};
+use crate::runtime::{BiStream, Budget, Connection, ConnectionError, Endpoint, Source};
 use crate::task::Tasks;
 use crate::watch;
-
-/// Connections of peers that have not said hello yet. Beyond it new ones are closed at once.
-const UNADMITTED_MAX: usize = 1_024;
 
 /// How often a connection that closes right after its admission is dialled again for one caller.
 const ATTEMPTS_MAX: usize = 3;
@@ -55,7 +57,7 @@ struct Shared {
     local: LocalIdentity,
     addresses: AddressBook,
     table: Mutex<Table>,
-    listeners: BTreeMap<Alpn, mpsc::Sender<Incoming>>,
+    protocols: Protocols,
     violations: Arc<AtomicU64>,
     detours: mpsc::UnboundedSender<Detour>,
 }
@@ -80,11 +82,15 @@ pub(crate) struct Incoming {
 /// Gives the links that peers open for protocol `P`.
 pub(crate) struct Listener<P> {
     incoming: mpsc::Receiver<Incoming>,
+    limits: Limits,
     protocol: std::marker::PhantomData<fn() -> P>,
 }
 
 impl<P: Protocol> Listener<P> {
-    /// The next link, or `None` once the node shuts down. Cancellation safe.
+    /// Returns the next link, or `None` once the node shuts down. Cancel safe.
+    ///
+    /// The caller must bound the number of links per peer. Protocols that open a link for each
+    /// request use [`serve`](Self::serve) instead.
     pub(crate) async fn accept(&mut self) -> Option<Link<P>> {
         let Incoming { lease, stream } = self.incoming.recv().await?;
         Some(Link::new(lease, stream))
@@ -93,13 +99,16 @@ impl<P: Protocol> Listener<P> {
 
 /// The protocols that a node speaks, collected before its endpoint is bound.
 #[derive(Default)]
-pub(crate) struct Protocols(BTreeMap<Alpn, mpsc::Sender<Incoming>>);
+pub(crate) struct Protocols {
+    listeners: BTreeMap<Alpn, (Access, mpsc::Sender<Incoming>)>,
+    limits: Limits,
+}
 
 impl Protocols {
     /// Adds protocol `P`, once.
     pub(crate) fn listen<P: Protocol>(&mut self) -> Listener<P> {
         let (sender, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
-        let former = self.0.insert(P::ALPN, sender);
+        let former = self.listeners.insert(P::ALPN, (P::ACCESS, sender));
         assert!(
             former.is_none(),
             "protocol {} is listened to twice",
@@ -107,12 +116,13 @@ impl Protocols {
         );
         Listener {
             incoming,
+            limits: self.limits.clone(),
             protocol: std::marker::PhantomData,
         }
     }
 
     pub(crate) fn names(&self) -> Vec<Alpn> {
-        self.0.keys().copied().collect()
+        self.listeners.keys().copied().collect()
     }
 }
 
@@ -125,13 +135,14 @@ impl Connections {
         protocols: Protocols,
         detours: mpsc::UnboundedSender<Detour>,
     ) -> Self {
+        endpoint.require_admission();
         let connections = Self(Arc::new(Shared {
             tasks,
             endpoint,
             local,
             addresses: AddressBook::default(),
             table: Mutex::default(),
-            listeners: protocols.0,
+            protocols,
             violations: Arc::default(),
             detours,
         }));
@@ -148,6 +159,20 @@ impl Connections {
     /// How often peers have broken a protocol since the node's start.
     pub(crate) fn violations(&self) -> u64 {
         self.0.violations.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of refused connections and requests since the node's start.
+    pub(crate) fn refusals(&self) -> BTreeMap<RefusalReason, u64> {
+        let mut counts = self.0.protocols.limits.refusals.counts();
+        *counts.entry(RefusalReason::ConnectionEvicted).or_default() +=
+            self.0.endpoint.evicted_handshakes();
+        counts
+    }
+
+    /// Returns the protocols that the node accepts, and who may use each.
+    pub(crate) fn protocols(&self) -> BTreeMap<Alpn, Access> {
+        let listeners = self.0.protocols.listeners.iter();
+        listeners.map(|(name, it)| (*name, it.0)).collect()
     }
 
     /// Opens a link of protocol `P` to `peer`, over the connection in use or a new one.
@@ -272,26 +297,36 @@ impl Connections {
     }
 
     async fn accept(self) {
-        let unadmitted = Arc::new(Semaphore::new(UNADMITTED_MAX));
+        // The TLS handshake has validated the source address.
+        let unadmitted = Budget::new(Source::PENDING_MAX, Source::ALL_PENDING_MAX);
         while let Some(connection) = self.0.endpoint.accept().await {
-            let Ok(permit) = unadmitted.clone().try_acquire_owned() else {
-                connection.close(
-                    CloseCode::TOO_MANY,
-                    "too many connections are being admitted",
-                );
-                continue;
-            };
-            let connections = self.clone();
+            let address = connection.remote_address();
+            let reservation = unadmitted.reserve(Source::from(address), 1);
+            let this = self.clone();
             self.tasks().spawn("admit", async move {
-                if let Err(error) = connections.admit(connection).await {
-                    tracing::debug!(%error, "a peer was not admitted");
+                let refusal = crate::select! {
+                    admitted = this.admit(connection.clone()) => admitted.err().and_then(|error| {
+                        tracing::debug!(%address, %error, "a peer was not admitted");
+                        RefusalReason::of(&error)
+                    }),
+                    () = reservation.evicted() => {
+                        connection.close(CloseCode::TOO_MANY, "");
+                        Some(RefusalReason::ConnectionEvicted)
+                    },
+                };
+                if let Some(reason) = refusal {
+                    let now = this.tasks().runtime().now();
+                    this.0
+                        .protocols
+                        .limits
+                        .refusals
+                        .record(now, reason, address);
                 }
-                drop(permit);
             });
         }
     }
 
-    /// Exchanges hellos and puts the connection to use, or closes it and says why.
+    /// Exchanges hellos, and then uses or closes the connection.
     async fn admit(&self, connection: Arc<dyn Connection>) -> Result<(), LinkError> {
         let peer = connection.peer();
         let hellos = handshake::exchange(&connection, &self.0.local);
@@ -307,7 +342,16 @@ impl Connections {
                 Ok(())
             }
             Err(error) => {
-                connection.close(error.close_code(), &error.to_string());
+                // A peer that has not proved the network learns only the code.
+                let reason = match &error {
+                    LinkError::Hello { error, .. }
+                        if matches!(**error, HelloError::WrongVersion { .. }) =>
+                    {
+                        error.to_string()
+                    }
+                    _ => String::new(),
+                };
+                connection.close(error.close_code(), &reason);
                 Err(error)
             }
         }
@@ -344,7 +388,12 @@ impl Connections {
     async fn look_after(self, admitted: Arc<Admitted>) {
         let connection = admitted.connection().clone();
         let key = (connection.peer(), connection.protocol());
-        let listener = self.0.listeners.get(&key.1).cloned();
+        let listener = self
+            .0
+            .protocols
+            .listeners
+            .get(&key.1)
+            .map(|it| it.1.clone());
         loop {
             crate::select! {
                 incoming = pass_on(&admitted, listener.as_ref()) => if incoming.is_err() {

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::worker::Event;
-use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
+use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
 use crate::connections::{Connections, LinkError};
 use crate::task::Tasks;
 use crate::watch;
@@ -21,6 +21,7 @@ pub(crate) struct Gossip;
 
 impl Protocol for Gossip {
     const ALPN: Alpn = Alpn::new("/smalti/gossip/1");
+    const ACCESS: Access = Access::Network;
     const MESSAGE_LEN_MAX: usize = MESSAGE_BYTES_MAX;
     type Message = Message<SignedPeerEntry>;
 }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::worker::Event;
-use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
+use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
 use crate::connections::{Connections, LinkError};
 use crate::task::Tasks;
 use crate::watch;
@@ -20,6 +20,7 @@ pub(crate) struct CatalogSync;
 
 impl Protocol for CatalogSync {
     const ALPN: Alpn = Alpn::new("/smalti/catalog/1");
+    const ACCESS: Access = Access::Network;
     const MESSAGE_LEN_MAX: usize = MESSAGE_BYTES_MAX;
     type Message = SyncMessage<SignedPeerEntry>;
 }

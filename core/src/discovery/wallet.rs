@@ -7,28 +7,22 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_discovery::tickets::{
     MESSAGE_LEN_MAX, Mark, Marks, Message, TICKET_BYTES_MAX, TICKETS_ALPN, TICKETS_MAX, Ticket,
     TicketClass,
 };
-use tokio::sync::Semaphore;
 
-use crate::connections::link::{Link, Protocol};
-use crate::connections::{Connections, LinkError, Listener};
+use crate::connections::link::{Access, Link, Protocol};
+use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::task::Tasks;
-
-/// So many peers are shown tickets at a time.
-const ASKING_MAX: usize = 1_024;
-/// A peer that has not asked, or not read the answer, after this is not waited for.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The protocol by which tickets are shown.
 pub(crate) struct Showing;
 
 impl Protocol for Showing {
     const ALPN: Alpn = TICKETS_ALPN;
+    const ACCESS: Access = Access::Network;
     const MESSAGE_LEN_MAX: usize = MESSAGE_LEN_MAX;
     type Message = Message;
 }
@@ -155,30 +149,18 @@ impl Wallet {
 }
 
 /// Shows the node's tickets to peers that ask, for as long as it runs.
-pub(crate) async fn serve(tasks: Tasks, wallet: Wallet, mut listener: Listener<Showing>) {
-    let turns = Arc::new(Semaphore::new(ASKING_MAX));
-    while let Some(link) = listener.accept().await {
-        // A peer that asks beyond that is told nothing, and asks again.
-        let Ok(turn) = turns.clone().try_acquire_owned() else {
-            continue;
-        };
-        let (timer, wallet) = (tasks.clone(), wallet.clone());
-        tasks.spawn("show tickets", async move {
-            let showing = show(link, wallet);
-            timer
-                .timeout(ANSWER_TIMEOUT, "showing of tickets", showing)
-                .await;
-            drop(turn);
-        });
-    }
+pub(crate) async fn serve(tasks: Tasks, wallet: Wallet, listener: Listener<Showing>) {
+    let show = |link, request, permit| show(link, request, permit, wallet);
+    listener.serve(tasks, "show tickets", show).await;
 }
 
-async fn show(mut link: Link<Showing>, wallet: Wallet) {
-    let Ok(Some(Message::Ask(class))) = link.recv().await else {
+async fn show(link: Link<Showing>, request: Message, permit: Permit, wallet: Wallet) {
+    let Message::Ask(class) = request else {
         return;
     };
     let peer = link.peer();
     let tickets = wallet.shown_to(&peer, class);
+    permit.charge(tickets.iter().map(Bytes::len).sum());
     let (mut sender, _receiver) = link.split();
     if let Err(error) = sender.send(&Message::Show(tickets)).await {
         tracing::debug!(peer = %peer.short(), %error, "a peer was not shown the tickets that it has asked for");

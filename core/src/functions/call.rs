@@ -12,8 +12,8 @@ use smalti_messaging::functions::{
 };
 
 use super::error::payload;
-use crate::connections::LinkError;
-use crate::connections::link::{LinkReceiver, LinkSender, Protocol};
+use crate::connections::link::{Access, LinkReceiver, LinkSender, Protocol};
+use crate::connections::{LinkError, Permit};
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
 use crate::watch;
@@ -26,6 +26,7 @@ pub(crate) struct Calls;
 
 impl Protocol for Calls {
     const ALPN: Alpn = FUNCTIONS_ALPN;
+    const ACCESS: Access = Access::Tickets;
     const MESSAGE_LEN_MAX: usize = CALL_LEN_MAX;
     type Message = Message;
 }
@@ -43,6 +44,8 @@ pub(super) struct Incoming {
     pub(super) call: Call,
     pub(super) sender: LinkSender<Calls>,
     pub(super) receiver: LinkReceiver<Calls>,
+    /// Bounds the call until the limits of its handler cover it.
+    pub(super) permit: Permit,
 }
 
 impl Incoming {

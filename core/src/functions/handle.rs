@@ -24,8 +24,6 @@ use crate::tickets::Gates;
 
 /// The pause after the catalog has not taken what the node serves.
 const ANNOUNCE_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// How long a peer is given to say what it calls.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves functions, and calls those of other nodes. A clone is the same node's.
 #[derive(Clone)]
@@ -164,34 +162,24 @@ impl Functions {
         self.0.tasks.ended().await;
     }
 
-    /// Each connection has a limit of streams, which bounds what one peer can begin, and leaves the others theirs.
-    async fn accept(self, mut listener: Listener<Calls>) {
-        while let Some(link) = listener.accept().await {
-            let functions = self.clone();
-            self.0.tasks.spawn("serve a call", async move {
-                if let Some(incoming) = functions.read(link).await {
-                    functions.serve(incoming).await;
-                }
-            });
-        }
-    }
-
-    /// What the peer calls.
-    async fn read(&self, mut link: Link<Calls>) -> Option<Incoming> {
-        let tasks = &self.0.tasks;
-        let called = tasks.timeout(CALL_TIMEOUT, "what a peer calls", link.recv());
-        // Else it has broken the protocol, or left: the link has dealt with that.
-        let Some(Ok(Some(Message::Call(call)))) = called.await else {
-            return None;
+    async fn accept(self, listener: Listener<Calls>) {
+        let tasks = self.0.tasks.clone();
+        let serve = |link: Link<Calls>, request, permit| async move {
+            let Message::Call(call) = request else {
+                return;
+            };
+            let caller = link.peer();
+            let (sender, receiver) = link.split();
+            let incoming = Incoming {
+                caller,
+                call: *call,
+                sender,
+                receiver,
+                permit,
+            };
+            self.serve(incoming).await;
         };
-        let caller = link.peer();
-        let (sender, receiver) = link.split();
-        Some(Incoming {
-            caller,
-            call: *call,
-            sender,
-            receiver,
-        })
+        listener.serve(tasks, "serve a call", serve).await;
     }
 
     async fn serve(&self, incoming: Incoming) {

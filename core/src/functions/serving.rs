@@ -23,6 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::call;
 use super::call::{Awaited, Calls, Incoming, Said, Serve, end, refuse};
 use super::handle::Functions;
+use crate::connections::Permit;
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::meters::{FunctionMeter, Served};
 use crate::runtime::BoxFuture;
@@ -165,13 +166,15 @@ where
             call,
             mut sender,
             mut receiver,
+            permit,
         } = incoming;
+        let mut permit = Some(permit);
         let arrived = self.now();
         let deadline = arrived + call.left.min(CALL_TIME_MAX);
         let taken = crate::select! {
             // It has given up.
             _ = sender.stopped() => return,
-            taken = self.by(deadline, self.take(caller, &call, &mut receiver)) => taken,
+            taken = self.by(deadline, self.take(caller, &call, &mut receiver, &mut permit)) => taken,
         };
         let (request, room) = match taken {
             Some(Ok(Some(taken))) => taken,
@@ -212,6 +215,7 @@ where
         caller: PeerId,
         call: &Call,
         receiver: &mut LinkReceiver<Calls>,
+        permit: &mut Option<Permit>,
     ) -> Result<Option<(Q, Room)>, Refusal> {
         if let Some(gate) = &self.gate {
             let deciding =
@@ -235,6 +239,7 @@ where
         let kib = u32::try_from(held / 1_024 + 1).unwrap_or(u32::MAX);
         let held = self.requests.clone().try_acquire_many_owned(kib);
         let held = held.map_err(|_| Refusal::Busy)?;
+        *permit = None;
         // All of it is taken in before the call waits for its turn: what lies unread on a connection keeps others from sending theirs.
         let reading = receiver.recv_payload(len);
         let read_in = self

@@ -15,7 +15,7 @@ use smalti_consensus::bonds::{FRAME_LEN_MAX, Frame, GROUPS_ALPN, LinkId};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::connections::framed::{FrameReadError, FrameReader};
-use crate::connections::link::{Link, Protocol, closed_for_long};
+use crate::connections::link::{Access, Link, Protocol, closed_for_long};
 use crate::connections::{Connections, Lease, LinkError};
 use crate::runtime::{ConnectionError, SendStream, StreamError};
 use crate::task::Tasks;
@@ -28,6 +28,7 @@ pub(crate) struct Groups;
 
 impl Protocol for Groups {
     const ALPN: Alpn = GROUPS_ALPN;
+    const ACCESS: Access = Access::GroupKeys;
     const MESSAGE_LEN_MAX: usize = FRAME_LEN_MAX;
     type Message = ();
 }

@@ -338,6 +338,12 @@ impl Network {
         self.0.metrics.violations()
     }
 
+    /// Returns the protocols that this node accepts, and the peers that may use each.
+    #[must_use]
+    pub fn protocols(&self) -> std::collections::BTreeMap<super::Alpn, super::Access> {
+        self.0.metrics.connections.protocols()
+    }
+
     /// Departs from the network: tells the peers, closes all connections, and completes when the socket and
     /// all tasks are released. All clones of the handle are of no use from then on. Repeated calls wait for
     /// the same end. It never takes longer than the graceful departure window, the transport's farewell, and

@@ -13,7 +13,7 @@ pub use self::backend::{Backend, Provides, World};
 pub use self::builder::NetworkBuilder;
 pub use self::handle::{Error, Local, Network};
 pub use crate::admin::inspection::Inspection;
-pub use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol};
+pub use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
 pub use crate::connections::{LinkError, WayTo};
 pub use crate::relays::RelayMode;
 pub use crate::task::clock::Clock;

@@ -23,7 +23,7 @@ use smalti_discovery::paths::{RELAY_ALPN, Route};
 use tokio::sync::mpsc;
 
 use self::client::Relays;
-use crate::connections::link::Protocol;
+use crate::connections::link::{Access, Protocol};
 use crate::connections::{Connections, Detour, Listener};
 use crate::discovery::Discovery;
 use crate::runtime::Endpoint;
@@ -34,6 +34,7 @@ pub(crate) struct Relaying;
 
 impl Protocol for Relaying {
     const ALPN: Alpn = RELAY_ALPN;
+    const ACCESS: Access = Access::Network;
     const MESSAGE_LEN_MAX: usize = 1 << 10;
     type Message = Message;
 }

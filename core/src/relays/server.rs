@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand::{Rng, SeedableRng};
@@ -13,8 +14,8 @@ use smalti_discovery::paths::{Route, is_made_up};
 use tokio::sync::mpsc;
 
 use super::{Message, Relaying, Told};
-use crate::connections::Listener;
 use crate::connections::link::Link;
+use crate::connections::{Listener, Permit};
 use crate::runtime::{Connection, Endpoint};
 use crate::task::Tasks;
 
@@ -34,6 +35,8 @@ struct Server {
     tasks: Tasks,
     endpoint: Arc<dyn Endpoint>,
     clients: Mutex<BTreeMap<PeerId, Client>>,
+    /// The number of links so far.
+    links: AtomicU64,
     rng: Mutex<ChaCha20Rng>,
 }
 
@@ -46,27 +49,24 @@ struct Client {
 }
 
 /// Relays for other nodes, for as long as this one runs.
-pub(crate) async fn serve(
-    tasks: Tasks,
-    endpoint: Arc<dyn Endpoint>,
-    mut listener: Listener<Relaying>,
-) {
+pub(crate) async fn serve(tasks: Tasks, endpoint: Arc<dyn Endpoint>, listener: Listener<Relaying>) {
     let seed = tasks.runtime().seed("relay");
     let server = Arc::new(Server {
         tasks: tasks.clone(),
         endpoint,
         clients: Mutex::default(),
+        links: AtomicU64::new(0),
         rng: Mutex::new(ChaCha20Rng::from_seed(seed)),
     });
-    let mut links = 0;
-    while let Some(link) = listener.accept().await {
-        links += 1;
-        tasks.spawn("relay for a node", server.clone().attend(link, links));
-    }
+    let attend = |link, request, permit| server.attend(link, request, permit);
+    listener.serve(tasks, "relay for a node", attend).await;
 }
 
 impl Server {
-    async fn attend(self: Arc<Self>, link: Link<Relaying>, number: u64) {
+    async fn attend(self: Arc<Self>, link: Link<Relaying>, request: Message, permit: Permit) {
+        let _reservation = permit.without_deadline();
+        let number = self.links.fetch_add(1, Ordering::Relaxed);
+        let mut first = Some(request);
         let client = link.peer();
         let connection = link.lease().connection().clone();
         let (queue, mut queued) = mpsc::channel(QUEUE_LEN);
@@ -75,8 +75,14 @@ impl Server {
         let mut seen = connection.remote_address();
         loop {
             let look = runtime.sleep_until(runtime.now() + LOOK_EVERY, "is a node still there");
+            let next = async {
+                match first.take() {
+                    Some(request) => Ok(Some(request)),
+                    None => receiver.recv().await,
+                }
+            };
             crate::select! {
-                message = receiver.recv() => match message {
+                message = next => match message {
                     Ok(Some(Message::Stay)) => {
                         let added = Client {
                             link: number,

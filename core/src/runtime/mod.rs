@@ -5,6 +5,7 @@
 //! them is the same. All methods that wait are cancellation safe unless they say otherwise: dropping the
 //! returned future undoes nothing that has happened and loses nothing that was given.
 
+mod budget;
 mod disk;
 mod nearby;
 mod stores;
@@ -17,6 +18,8 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use budget::{Budget, Reservation, Source};
 pub use disk::{Disk, DiskFile};
 pub(crate) use nearby::Both;
 pub use nearby::{DirectoryKeys, Nearby, Presence};

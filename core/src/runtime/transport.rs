@@ -51,6 +51,15 @@ pub trait Endpoint: Send + Sync + 'static {
     /// endpoint is closed.
     fn accept(&self) -> BoxFuture<'_, Option<Arc<dyn Connection>>>;
 
+    /// Restricts all later connections until they are [admitted](Connection::admit): the peer may
+    /// open one stream and send a few KiB. By default, the transport has no such restriction.
+    fn require_admission(&self) {}
+
+    /// Returns how many incomplete handshakes were evicted in favour of newer ones.
+    fn evicted_handshakes(&self) -> u64 {
+        0
+    }
+
     /// Reaches peers through relays, and relays. `None`, as by default: the endpoint cannot.
     fn ways(&self) -> Option<Arc<dyn Ways>> {
         None
@@ -82,6 +91,9 @@ pub trait Connection: Send + Sync + 'static {
     fn drain_time(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// Lifts the restrictions of [`Endpoint::require_admission`].
+    fn admit(&self) {}
 
     /// A number that has grown when it is asked again, if packets of the peer have arrived meanwhile.
     fn received(&self) -> u64;

@@ -23,18 +23,14 @@ use super::answer::Answer;
 use super::archive::{Archive, DataDir};
 use super::request::{Event, Request};
 use super::shared::Handle;
-use crate::connections::link::{Link, Protocol};
-use crate::connections::{Connections, Listener};
+use crate::connections::link::{Access, Link, Protocol};
+use crate::connections::{Connections, Listener, Permit};
 use crate::discovery::{Discovery, Error as DiscoveryError};
 use crate::meters::{Direction, StreamMeters, StreamMetrics};
 use crate::runtime::Disk;
 use crate::task::Tasks;
 use crate::tickets::{Gate, Gates};
 
-/// Streams that peers have opened and not been answered on. Beyond it they wait.
-const UNANSWERED_MAX: usize = 1_024;
-/// How long a peer that has opened a stream is given to say what it wants.
-const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a consumer waits until its node is known: what the catalog says of it, and its tickets. Shorter than consumers wait for an answer.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,6 +39,7 @@ pub(crate) struct Subscriptions;
 
 impl Protocol for Subscriptions {
     const ALPN: Alpn = STREAMS_ALPN;
+    const ACCESS: Access = Access::Tickets;
     const MESSAGE_LEN_MAX: usize = HANDSHAKE_LEN_MAX;
     type Message = SubscribeFrom;
 }
@@ -205,43 +202,19 @@ impl Streams {
     }
 
     /// Answers peers that open streams.
-    async fn accept(self, mut listener: Listener<Subscriptions>) {
-        let unanswered = Arc::new(Semaphore::new(UNANSWERED_MAX));
-        while let Some(link) = listener.accept().await {
-            let Ok(permit) = unanswered.clone().acquire_owned().await else {
-                return;
-            };
-            let streams = self.clone();
-            self.0.tasks.spawn("answer a subscription", async move {
-                streams.answer(link, permit).await;
-            });
-        }
+    async fn accept(self, listener: Listener<Subscriptions>) {
+        let tasks = self.0.tasks.clone();
+        let answer = |link, request, permit| self.answer(link, request, permit);
+        listener.serve(tasks, "answer a subscription", answer).await;
     }
 
-    async fn answer(
-        self,
-        mut link: Link<Subscriptions>,
-        permit: tokio::sync::OwnedSemaphorePermit,
-    ) {
-        let asked = self
-            .0
-            .tasks
-            .timeout(SUBSCRIBE_TIMEOUT, "what a peer wants", link.recv())
-            .await;
+    async fn answer(self, link: Link<Subscriptions>, request: SubscribeFrom, permit: Permit) {
         let peer = link.peer();
-        let (lease, mut send, frames) = link.into_parts();
+        let (lease, send, frames) = link.into_parts();
         let SubscribeFrom {
             subscribe,
             beginning,
-        } = match asked {
-            Some(Ok(Some(asked))) => asked,
-            // It has broken the protocol, or left: the link has dealt with that.
-            Some(Err(_)) => return,
-            Some(Ok(None)) | None => {
-                send.reset(CloseCode::TIMED_OUT);
-                return;
-            }
-        };
+        } = request;
         let produced = self.produced(&subscribe.stream);
         let mut request = Request {
             peer,

@@ -10,13 +10,12 @@ use smalti_base::wire::{CloseCode, decode};
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::{Beginning, Refusal, Reply, Subscribe, Verdict as Judged};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::answer::Answer;
 use super::roster::Key;
-use crate::connections::Lease;
 use crate::connections::framed::FrameReader;
+use crate::connections::{Lease, Permit};
 use crate::task::Tasks;
 
 /// The time within which a consumer of another type must report whether it can decode the messages.
@@ -49,8 +48,8 @@ pub(super) struct Request {
     pub(super) answer: Answer,
     /// The stream half that the consumer finishes when it leaves.
     pub(super) frames: FrameReader,
-    /// Counts the request towards the limit of unanswered requests.
-    pub(super) permit: Option<OwnedSemaphorePermit>,
+    /// Charges the request to the budget of its peer until it is answered.
+    pub(super) permit: Option<Permit>,
 }
 
 impl Request {

@@ -64,6 +64,7 @@ impl Collector for Collected {
             unreachable_bootstrap_peers,
             clock_behind,
             violations,
+            refusals,
             disk_writes,
             streams,
             groups,
@@ -98,6 +99,10 @@ impl Collector for Collected {
         let help =
             "How often peers have broken a protocol, for which their connections were closed.";
         metrics.counter("protocol_violations", help, None, alone)?;
+        let refusals = refusals.iter();
+        let refusals = refusals.map(|(reason, count)| ([("reason", reason.as_str())], *count));
+        let help = "Connections and requests that the node has refused.";
+        metrics.counter("refusals", help, None, refusals)?;
         if let Some(writes) = disk_writes {
             let help = "How long it took to make writes durable.";
             metrics.histogram("disk_write", help, [(no_labels(), writes)])?;

@@ -1,12 +1,13 @@
 //! Accepting connections: many handshakes at once, none of which holds up the others.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quinn::crypto::rustls::HandshakeData;
 use smalti_base::wire::Alpn;
-use smalti_core::runtime::{BoxFuture, Connection};
+use smalti_core::runtime::{BoxFuture, Budget, Connection, Source};
 
 use super::connection::QuicConnection;
 use super::endpoint::QuicEndpoint;
@@ -14,23 +15,40 @@ use super::endpoint::QuicEndpoint;
 /// Dialers whose first packet waits to be looked at.
 pub(super) const INCOMING_MAX: usize = 1_024;
 
-/// Handshakes at a time. A dialer beyond them is refused at once.
-const HANDSHAKES_MAX: usize = 512;
+/// The bytes that are buffered for each of these dialers.
+pub(super) const INCOMING_BYTES_MAX: u64 = 8 * 1_024;
 
-/// Handshakes at a time from which on a dialer must first show that it receives what is sent to its address
-/// (RFC 9000, section 8.1), which costs it a round trip: forged addresses then cost no handshake.
-const HANDSHAKES_UNVALIDATED_MAX: usize = 128;
+/// The number of concurrent handshakes from which a dialer must first validate its address with a
+/// Retry packet (RFC 9000, section 8.1). A forged address can therefore never evict a handshake.
+const UNVALIDATED_MAX: usize = 64;
 
 /// What a handshake comes to; `None` where it has failed.
 type Handshake = BoxFuture<'static, Option<(quinn::Connection, Alpn)>>;
 
 /// The handshakes under way. They go on by themselves; here their ends are waited for.
-#[derive(Default)]
 pub(super) struct Acceptor {
     handshakes: tokio::sync::Mutex<FuturesUnordered<Handshake>>,
+    /// The handshakes of each validated source. All others count as the source `None`.
+    budget: Budget<Option<Source>>,
+    evicted: Arc<AtomicU64>,
+}
+
+impl Default for Acceptor {
+    fn default() -> Self {
+        Self {
+            handshakes: tokio::sync::Mutex::default(),
+            budget: Budget::new(Source::PENDING_MAX, Source::ALL_PENDING_MAX),
+            evicted: Arc::default(),
+        }
+    }
 }
 
 impl Acceptor {
+    /// Returns the number of handshakes that were evicted.
+    pub(super) fn evicted(&self) -> u64 {
+        self.evicted.load(Ordering::Relaxed)
+    }
+
     /// The next connection whose handshake is done; `None` once the endpoint is closed. Cancellation safe.
     pub(super) async fn next(&self, endpoint: &QuicEndpoint) -> Option<Arc<dyn Connection>> {
         let mut handshakes = self.handshakes.lock().await;
@@ -45,7 +63,7 @@ impl Acceptor {
                     }
                 },
                 incoming = quinn.accept() => match incoming {
-                    Some(incoming) => admit(endpoint, incoming, &handshakes),
+                    Some(incoming) => begin(self, endpoint, incoming, &handshakes),
                     None => {
                         handshakes.clear();
                         return None;
@@ -66,19 +84,16 @@ async fn next_of(
     handshakes.next().await.flatten()
 }
 
-/// Begins the handshake with a dialer, or sends it away.
-fn admit(
+/// Begins the handshake with a dialer, or asks the dialer to validate its address first.
+fn begin(
+    acceptor: &Acceptor,
     endpoint: &QuicEndpoint,
     incoming: quinn::Incoming,
     handshakes: &FuturesUnordered<Handshake>,
 ) {
     let address = incoming.remote_address();
-    if handshakes.len() >= HANDSHAKES_MAX {
-        tracing::debug!(%address, "dialer refused: too many handshakes");
-        incoming.refuse();
-        return;
-    }
-    if handshakes.len() >= HANDSHAKES_UNVALIDATED_MAX && !incoming.remote_address_validated() {
+    let source = incoming.remote_address_validated().then(|| address.into());
+    if source.is_none() && handshakes.len() >= UNVALIDATED_MAX {
         if let Err(error) = incoming.retry() {
             tracing::debug!(%address, %error, "dialer refused");
         }
@@ -93,6 +108,7 @@ fn admit(
     };
     let timeout = endpoint.sleep(endpoint.tuning.handshake_timeout);
     let protocols = endpoint.protocols.clone();
+    let (reservation, evicted) = (acceptor.budget.reserve(source, 1), acceptor.evicted.clone());
     handshakes.push(Box::pin(async move {
         let connection = smalti_core::select! {
             result = connecting => match result {
@@ -101,6 +117,11 @@ fn admit(
                     tracing::debug!(%address, %error, "handshake failed");
                     return None;
                 }
+            },
+            () = reservation.evicted() => {
+                evicted.fetch_add(1, Ordering::Relaxed);
+                tracing::debug!(%address, "handshake evicted");
+                return None;
             },
             () = timeout => {
                 tracing::debug!(%address, "handshake timed out");

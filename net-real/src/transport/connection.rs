@@ -28,11 +28,14 @@ pub(super) struct QuicConnection {
     protocol: Alpn,
     close: Arc<LocalClose>,
     accepted: Arc<AcceptedHalf>,
-    /// Open streams that the peer may have begun now, and the most that it ever may.
+    /// The peer's current limit of open streams, or zero before its admission.
     streams_permitted: AtomicU32,
+    streams_at_first: u32,
     streams_max: u32,
     /// Bytes that were written and are not acknowledged, at most.
     send_window: u32,
+    /// The receive window after the admission, in bytes.
+    receive_window: u32,
 }
 
 /// Counted by its references: each half of a stream that the peer has opened holds one.
@@ -54,7 +57,12 @@ impl QuicConnection {
             close: LocalClose::new(endpoint.close_code.clone(), Some(inner.clone())),
             inner,
             accepted: Arc::new(AcceptedHalf),
-            streams_permitted: AtomicU32::new(endpoint.tuning.streams_at_first()),
+            streams_permitted: AtomicU32::new(match endpoint.is_restricted() {
+                true => 0,
+                false => endpoint.tuning.streams_at_first(),
+            }),
+            streams_at_first: endpoint.tuning.streams_at_first(),
+            receive_window: endpoint.tuning.connection_window,
             streams_max: endpoint.tuning.streams_max,
             send_window: endpoint.tuning.send_window,
         })
@@ -129,6 +137,14 @@ impl Connection for QuicConnection {
         let round_trips = u64::from(self.send_window).div_ceil(path.cwnd.max(1));
         path.rtt
             .saturating_mul((round_trips as u32).saturating_mul(DRAIN_MARGIN))
+    }
+
+    fn admit(&self) {
+        let streams = self.streams_at_first;
+        if self.streams_permitted.fetch_max(streams, Ordering::Relaxed) == 0 {
+            self.inner.set_max_concurrent_bi_streams(streams.into());
+            self.inner.set_receive_window(self.receive_window.into());
+        }
     }
 
     fn received(&self) -> u64 {

@@ -77,10 +77,11 @@ pub struct QuicEndpoint {
     pub(super) watch: Mutex<AddressWatch>,
     pub(super) tuning: Tuning,
     pub(super) tls: Tls,
-    /// For connections with peers at each place.
-    transports: BTreeMap<Place, Arc<quinn::TransportConfig>>,
+    /// The settings for each place, without and with the restrictions before admission.
+    transports: BTreeMap<(Place, bool), Arc<quinn::TransportConfig>>,
     /// How dialers from each place are accepted; empty where nobody is.
-    servers: BTreeMap<Place, Arc<quinn::ServerConfig>>,
+    servers: BTreeMap<(Place, bool), Arc<quinn::ServerConfig>>,
+    requires_admission: AtomicBool,
     /// One for each protocol that was dialled.
     clients: Mutex<BTreeMap<Alpn, quinn::ClientConfig>>,
     pub(super) protocols: Vec<Alpn>,
@@ -123,7 +124,10 @@ impl QuicEndpoint {
         let closes = Arc::new(AtomicBool::new(false));
         let mut transports = BTreeMap::new();
         for place in Place::ALL {
-            transports.insert(place, parts.tuning.transport(place, closes.clone())?);
+            for is_restricted in [false, true] {
+                let transport = parts.tuning.transport(place, is_restricted, closes.clone());
+                transports.insert((place, is_restricted), transport?);
+            }
         }
         let tls = Tls {
             key: certified_key(&parts.crypto, secret_key)?,
@@ -138,9 +142,10 @@ impl QuicEndpoint {
             let token_key = ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, &[]).extract(&token_key);
             let mut server = quinn::ServerConfig::new(tls.server(&protocols)?, Arc::new(token_key));
             server
-                .transport_config(transports[&Place::Here].clone())
+                .transport_config(transports[&(Place::Here, false)].clone())
                 .time_source(Arc::new(Tokens(tls.time.clone())))
                 .max_incoming(super::accept::INCOMING_MAX)
+                .incoming_buffer_size(super::accept::INCOMING_BYTES_MAX)
                 // A client that moves to another address keeps its connections.
                 .migration(true);
             Some(server)
@@ -175,6 +180,7 @@ impl QuicEndpoint {
             tls,
             transports,
             servers,
+            requires_admission: AtomicBool::new(false),
             clients: Mutex::default(),
             protocols,
             acceptor: Acceptor::default(),
@@ -217,7 +223,7 @@ impl QuicEndpoint {
         name: &str,
     ) -> Result<quinn::Connecting, quinn::ConnectError> {
         let mut client = client.clone();
-        client.transport_config(self.transports[&self.place_of(address)].clone());
+        client.transport_config(self.transports[&self.settings_for(address)].clone());
         quinn.connect_with(client, address, name)
     }
 
@@ -226,10 +232,23 @@ impl QuicEndpoint {
         &self,
         incoming: quinn::Incoming,
     ) -> Result<quinn::Connecting, quinn::ConnectionError> {
-        match self.servers.get(&self.place_of(incoming.remote_address())) {
+        match self
+            .servers
+            .get(&self.settings_for(incoming.remote_address()))
+        {
             Some(server) => incoming.accept_with(server.clone()),
             None => incoming.accept(),
         }
+    }
+
+    /// Returns the key of the transport settings for a peer at `address`.
+    fn settings_for(&self, address: SocketAddr) -> (Place, bool) {
+        (self.place_of(address), self.is_restricted())
+    }
+
+    /// Returns whether new connections are restricted until their admission.
+    pub(super) fn is_restricted(&self) -> bool {
+        self.requires_admission.load(Ordering::Relaxed)
     }
 
     /// Where `address` is: the operating system leads what is sent to an address of its own by loopback.
@@ -325,6 +344,14 @@ impl Endpoint for QuicEndpoint {
         protocol: Alpn,
     ) -> BoxFuture<'_, Result<Arc<dyn Connection>, DialError>> {
         Box::pin(dial::dial(self, peer, addresses, protocol))
+    }
+
+    fn require_admission(&self) {
+        self.requires_admission.store(true, Ordering::Relaxed);
+    }
+
+    fn evicted_handshakes(&self) -> u64 {
+        self.acceptor.evicted()
     }
 
     fn accept(&self) -> BoxFuture<'_, Option<Arc<dyn Connection>>> {

@@ -50,6 +50,13 @@ const MTU_CHANGE_MIN: u16 = 200;
 /// Datagrams that wait for the application, in bytes: some hundred small ones. The oldest give way.
 const DATAGRAM_BUFFER_LEN: usize = 256 * 1_024;
 
+/// The bytes that a peer may send before it is admitted, which is enough for a hello.
+const UNADMITTED_WINDOW: u32 = 4 * 1_024;
+
+/// The datagram buffer of a node's connections, in bytes. Nodes send only empty datagrams, as pings,
+/// and quinn cannot enlarge the buffer after the admission.
+const PING_BUFFER_LEN: usize = 1_024;
+
 /// The limits and timeouts of an endpoint.
 ///
 /// The defaults suit nodes on one machine, in one data centre or across a continent. Each says why.
@@ -121,6 +128,7 @@ impl Tuning {
     pub(super) fn transport(
         &self,
         place: Place,
+        requires_admission: bool,
         endpoint_closes: Arc<AtomicBool>,
     ) -> Result<Arc<TransportConfig>, quinn::VarIntBoundsExceeded> {
         let mut discovery = MtuDiscoveryConfig::default();
@@ -150,6 +158,13 @@ impl Tuning {
             .enable_segmentation_offload(true)
             // Discovery grows the MTU from the 1,200 bytes that every path carries.
             .mtu_discovery_config(Some(discovery));
+        if requires_admission {
+            // The connection's window also bounds the window of its only stream.
+            transport
+                .max_concurrent_bidi_streams(VarInt::from_u32(1))
+                .receive_window(VarInt::from_u32(UNADMITTED_WINDOW))
+                .datagram_receive_buffer_size(Some(PING_BUFFER_LEN));
+        }
         Ok(Arc::new(transport))
     }
 }

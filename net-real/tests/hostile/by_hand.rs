@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use smalti::QuicRuntime;
-use smalti_base::id::{Incarnation, NetworkId, SecretKey};
-use smalti_base::wire::{Alpn, Hello, WIRE_VERSIONS, encode_frame};
+use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::wire::{Alpn, HELLO_EXPORTER_LABEL, Hello, HelloContext, Side, encode_frame};
 use smalti_core::Network;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::runtime::{
@@ -67,10 +67,22 @@ impl Dialer {
         (connection, stream)
     }
 
+    /// Dials and sends the hello of `network`.
+    pub(crate) async fn greet(
+        &self,
+        protocol: Alpn,
+        network: &str,
+    ) -> (Arc<dyn Connection>, BiStream) {
+        let connection = self.dial(protocol).await.expect("the node can be dialled");
+        let mut stream = connection.open().await.expect("a stream can be opened");
+        let local = SecretKey::from("by hand").peer_id();
+        write(&mut stream.0, &hello(&*connection, local, network)).await;
+        (connection, stream)
+    }
+
     /// Dials and is admitted.
     pub(crate) async fn enter(&self, protocol: Alpn) -> Arc<dyn Connection> {
-        let hello = hello(NETWORK);
-        let (connection, (_send, mut recv)) = self.say(protocol, &hello).await;
+        let (connection, (_send, mut recv)) = self.greet(protocol, NETWORK).await;
         let mut chunks = Vec::new();
         while poll_fn(|cx| recv.poll_read(cx, &mut chunks, 1_024))
             .await
@@ -92,13 +104,21 @@ pub(crate) async fn write(send: &mut Box<dyn SendStream>, bytes: &[u8]) {
     }
 }
 
-pub(crate) fn hello(network: &str) -> Vec<u8> {
-    let hello = Hello {
-        network: NetworkId::from(network),
-        versions: WIRE_VERSIONS,
-        incarnation: Incarnation::from_bytes([9; 16]),
-        proof: None,
+/// Returns the hello that the node `local` sends on `connection` in a network without a secret.
+pub(crate) fn hello(connection: &dyn Connection, local: PeerId, network: &str) -> Vec<u8> {
+    let (network, side) = (NetworkId::from(network), connection.side());
+    let exporter = connection.export_keying_material(HELLO_EXPORTER_LABEL, network.as_bytes());
+    let (dialer, acceptor) = match side {
+        Side::Dialer => (local, connection.peer()),
+        Side::Acceptor => (connection.peer(), local),
     };
+    let context = HelloContext {
+        network,
+        exporter: exporter.expect("the connection is open"),
+        dialer,
+        acceptor,
+    };
+    let hello = Hello::new(side, &context, None, Incarnation::from_bytes([9; 16]));
     let mut frame = BytesMut::new();
     encode_frame(&hello, 4_096, &mut frame).expect("a hello fits");
     frame.to_vec()

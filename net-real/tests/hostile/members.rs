@@ -6,14 +6,14 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 use smalti::QuicRuntime;
 use smalti_base::Machine;
 use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::{FrameBuffer, HELLO_LEN_MAX, Hello, Side, WIRE_VERSIONS, encode_frame};
+use smalti_base::wire::{FrameBuffer, Side};
 use smalti_consensus::bonds::{
     Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, Output, decode,
 };
@@ -29,6 +29,8 @@ use smalti_core::runtime::{
     Transport,
 };
 use smalti_core::{GroupKey, Network, NetworkBuilder};
+
+use crate::by_hand;
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRONG_KEY: GroupKey = GroupKey::from_bytes([2; 32]);
@@ -125,7 +127,9 @@ impl Attacker {
         let connection = dialled.await.expect("the node can be dialled");
         let stream = connection.open().await.expect("a stream can be opened");
         let mut hello = Link::new(connection.clone(), stream);
-        hello.say(&self::hello()).await;
+        hello
+            .say(&by_hand::hello(&*connection, self.id(), by_hand::NETWORK))
+            .await;
         assert!(hello.hear().await.is_some(), "the node says hello");
         let stream = connection.open().await.expect("a stream can be opened");
         Link::new(connection, stream)
@@ -138,7 +142,9 @@ impl Attacker {
         let stream = connection.accept().await.expect("the node says hello");
         let mut hello = Link::new(connection.clone(), stream);
         assert!(hello.hear().await.is_some(), "the node says hello");
-        hello.say(&self::hello()).await;
+        hello
+            .say(&by_hand::hello(&*connection, self.id(), by_hand::NETWORK))
+            .await;
         hello.send.finish();
         let stream = connection.accept().await.expect("the node opens a link");
         Link::new(connection, stream)
@@ -272,18 +278,6 @@ impl Link {
             other => panic!("closed in another way: {other}"),
         }
     }
-}
-
-fn hello() -> Vec<u8> {
-    let hello = Hello {
-        network: NetworkId::from("the network"),
-        versions: WIRE_VERSIONS,
-        incarnation: Incarnation::from_bytes([9; 16]),
-        proof: None,
-    };
-    let mut frame = BytesMut::new();
-    encode_frame(&hello, HELLO_LEN_MAX, &mut frame).expect("a hello fits");
-    frame.to_vec()
 }
 
 /// `body` as a frame.

@@ -1,18 +1,23 @@
 //! A node faces peers that do not keep to the protocol: each is told why it is closed, and nobody else
 //! notices.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use smalti::QuicRuntime;
-use smalti_base::wire::Alpn;
+use smalti_base::id::SecretKey;
+use smalti_base::wire::{Alpn, PeerAddr};
 use smalti_core::discovery::Config;
+use smalti_core::metrics::RefusalReason;
 use smalti_core::network::CloseCode;
-use smalti_core::runtime::{Connection, ConnectionError, DialError};
+use smalti_core::runtime::{
+    Connection, ConnectionError, DialError, EndpointConfig, StreamError, Transport,
+};
 use smalti_core::{Network, NetworkBuilder};
 
-use crate::by_hand::{Dialer, NETWORK, hello, loopback, write};
+use crate::by_hand::{Dialer, NETWORK, loopback, write};
 
 const PROTOCOLS: [Alpn; 4] = [
     Alpn::new("/smalti/gossip/1"),
@@ -56,6 +61,76 @@ async fn an_unknown_protocol_is_refused_in_the_handshake() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_contains_only_a_code_on_every_protocol() {
+    let node = node().await;
+    let dialer = Dialer::new(&node).await;
+    for protocol in node.protocols().into_keys() {
+        let (connection, _stream) = dialer.greet(protocol, "another network").await;
+        let refusal = ConnectionError::ClosedByPeer {
+            code: CloseCode::NOT_ADMITTED,
+            reason: "".into(),
+        };
+        assert_eq!(connection.closed().await, refusal, "{protocol}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
+    let secret_key = SecretKey::from("stranger");
+    let config = EndpointConfig {
+        secret_key: secret_key.clone(),
+        addresses: loopback().into(),
+        protocols: PROTOCOLS.into(),
+    };
+    let stranger = QuicRuntime::new().bind(config).await.unwrap();
+    let node = NetworkBuilder::new(NETWORK)
+        .with_addresses(loopback())
+        .with_bootstrap(PeerAddr::new(secret_key.peer_id(), stranger.addresses()))
+        .build_on(Arc::new(QuicRuntime::new()))
+        .await
+        .unwrap();
+    let connection = stranger.accept().await.unwrap();
+    let (mut send, mut recv) = connection.accept().await.unwrap();
+    let mut chunks = Vec::new();
+    while let Ok(Some(_)) = poll_fn(|cx| recv.poll_read(cx, &mut chunks, 1_024)).await {}
+    let (hello, id) = (chunks.concat(), node.network_id());
+    assert!(hello.len() > 32);
+    assert!(!hello.windows(32).any(|bytes| bytes == id.as_bytes()));
+    // The stranger cannot use the proof as its own.
+    write(&mut send, &hello).await;
+    assert_eq!(close_code(&connection).await, CloseCode::NOT_ADMITTED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incomplete_requests_are_evicted_or_time_out() {
+    let node = node().await;
+    let dialer = Dialer::new(&node).await;
+    let connection = dialer.enter(Alpn::new("/smalti/inspections/2")).await;
+    // 600 requests of 60 KiB exceed the budget of one peer.
+    let mut request = vec![0; 60 << 10];
+    request[..4].copy_from_slice(&(64_u32 << 10).to_le_bytes());
+    let mut streams = Vec::new();
+    for _ in 0..600 {
+        let mut stream = connection.open().await.unwrap();
+        write(&mut stream.0, &request).await;
+        streams.push(stream);
+    }
+    let mut codes = Vec::new();
+    for (_, recv) in &mut streams {
+        match poll_fn(|cx| recv.poll_read(cx, &mut Vec::new(), 1)).await {
+            Err(StreamError::Reset(code)) => codes.push(code),
+            other => panic!("{other:?}"),
+        }
+    }
+    // On a slow machine, the oldest requests time out before the budget is exhausted.
+    let is_refusal = |code| [CloseCode::TOO_MANY, CloseCode::TIMED_OUT].contains(code);
+    assert!(codes.iter().all(is_refusal), "{codes:?}");
+    let timeouts = codes.iter().filter(|it| **it == CloseCode::TIMED_OUT);
+    assert!(timeouts.count() > 0);
+    assert!(node.metrics().read().refusals[&RefusalReason::RequestTimeout] > 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_is_no_hello_is_closed_with_its_code() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
@@ -63,7 +138,6 @@ async fn whatever_is_no_hello_is_closed_with_its_code() {
     let four_gigabytes = [0xff, 0xff, 0xff, 0xff, 1, 2, 3];
     for protocol in PROTOCOLS {
         for (bytes, code) in [
-            (hello("another network"), CloseCode::DIFFERENT_NETWORK),
             (garbage.clone(), CloseCode::PROTOCOL_VIOLATION),
             (four_gigabytes.to_vec(), CloseCode::FRAME_TOO_LARGE),
         ] {
@@ -74,7 +148,7 @@ async fn whatever_is_no_hello_is_closed_with_its_code() {
                 "{protocol}: {bytes:x?}"
             );
         }
-        let (connection, mut stream) = dialer.say(protocol, &hello(NETWORK)[..10]).await;
+        let (connection, mut stream) = dialer.say(protocol, &garbage[..10]).await;
         stream.0.finish();
         assert_eq!(
             close_code(&connection).await,
@@ -88,7 +162,7 @@ async fn whatever_is_no_hello_is_closed_with_its_code() {
 async fn a_peer_that_stalls_is_closed_after_the_hello_timeout() {
     let node = node().await;
     let dialer = Dialer::new(&node).await;
-    let (connection, _stream) = dialer.say(PROTOCOLS[0], &hello(NETWORK)[..5]).await;
+    let (connection, _stream) = dialer.say(PROTOCOLS[0], &[40, 0, 0, 0, 1]).await;
     let silent = dialer
         .dial(PROTOCOLS[1])
         .await

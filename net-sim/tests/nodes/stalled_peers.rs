@@ -17,7 +17,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::{Incarnation, NetworkId, PeerId, Tag};
 use smalti_base::wire::{
-    Alpn, FrameBuffer, HELLO_LEN_MAX, Hello, WIRE_VERSIONS, append_frame, decode, encode_frame,
+    Alpn, FrameBuffer, HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, Side,
+    append_frame, decode, encode_frame,
 };
 use smalti_core::discovery::{Config, PeerAddr, SignedPeerEntry};
 use smalti_core::runtime::{
@@ -95,12 +96,20 @@ impl Peer {
     async fn enter(&self, protocol: Alpn) -> Result<Arc<dyn Connection>, Failure> {
         let (node, addresses) = (self.node.id, self.node.addresses.clone());
         let connection = self.endpoint.dial(Some(node), addresses, protocol).await?;
-        let hello = Hello {
-            network: NetworkId::from("simulation"),
-            versions: WIRE_VERSIONS,
-            incarnation: Incarnation::from_bytes([9; 16]),
-            proof: None,
+        let network = NetworkId::from("simulation");
+        let context = HelloContext {
+            network,
+            exporter: connection
+                .export_keying_material(HELLO_EXPORTER_LABEL, network.as_bytes())?,
+            dialer: self.id,
+            acceptor: node,
         };
+        let hello = Hello::new(
+            Side::Dialer,
+            &context,
+            None,
+            Incarnation::from_bytes([9; 16]),
+        );
         let mut frame = BytesMut::new();
         encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
         let mut stream = Stream::from(connection.open().await?);

@@ -34,12 +34,10 @@ codes! {
     NONE = 0, "no reason given";
     /// The dialer offers a protocol that the acceptor does not speak.
     WRONG_ALPN = 100, "unknown protocol";
-    /// The two ends belong to different networks.
-    DIFFERENT_NETWORK = 101, "different network";
     /// The operation was given up.
     CANCELLED = 102, "cancelled";
-    /// The dialer could not prove the network secret.
-    NOT_ADMITTED = 103, "not admitted: the network secret differs";
+    /// The peer could not prove the network id and secret.
+    NOT_ADMITTED = 103, "not admitted: the network id or secret differs";
     /// The two ends have no protocol version in common.
     WRONG_VERSION = 104, "no common protocol version";
     /// Another connection of the same peer and protocol takes the place of this one.

@@ -125,6 +125,12 @@ impl FrameBuffer {
         }
     }
 
+    /// Returns the number of buffered bytes.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.chunks.remaining() + self.tail.len()
+    }
+
     /// True where nothing has arrived that was not given out.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -21,7 +21,7 @@ pub const HELLO_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-hello";
 
 /// The version of everything on the wire that has no version of its own. Two nodes understand each other
 /// where their ranges overlap. To raise `min` ends upgrades node by node from the versions below it.
-pub const WIRE_VERSIONS: VersionRange = VersionRange { min: 8, max: 8 };
+pub const WIRE_VERSIONS: VersionRange = VersionRange { min: 9, max: 9 };
 
 /// A range of wire versions, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,17 +41,18 @@ impl VersionRange {
     }
 }
 
-/// Says which network a node belongs to, and proves that it may.
+/// The first message in each direction, which proves that the sender belongs to the network.
+///
+/// It never contains the network id, because the id alone admits a peer to a network without a
+/// secret. The layout must not change, so that nodes of any two versions can report the mismatch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The network of the sender.
-    pub network: NetworkId,
     /// The versions that the sender understands.
     pub versions: VersionRange,
     /// The sender's run.
     pub incarnation: Incarnation,
-    /// Proof of the network secret, where the sender has one.
-    pub proof: Option<[u8; 32]>,
+    /// The proof that the sender knows the network id, and the secret if the network has one.
+    pub proof: [u8; 32],
 }
 
 /// What both ends of one connection know, and a proof is bound to.
@@ -71,14 +72,6 @@ pub struct HelloContext {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HelloError {
-    /// The peer belongs to another network.
-    #[error("the peer belongs to network {theirs}, this node to {ours}")]
-    DifferentNetwork {
-        /// This node's network.
-        ours: NetworkId,
-        /// The peer's network.
-        theirs: NetworkId,
-    },
     /// The two ends have no wire version in common.
     #[error(
         "the peer's version of Smalti speaks wire versions {} to {}, this node's {} to {}; upgrade the older one",
@@ -90,10 +83,8 @@ pub enum HelloError {
         /// The peer's versions.
         theirs: VersionRange,
     },
-    /// The peer does not prove the network secret that this node has, or proves one that this node lacks.
-    #[error(
-        "the network secrets of the two nodes differ: give both nodes the same secret, or none"
-    )]
+    /// The peer has another network id or secret. The proof does not reveal which one differs.
+    #[error("the network id or secret differs; set the same id and secret on both nodes")]
     NotAdmitted,
 }
 
@@ -102,7 +93,6 @@ impl HelloError {
     #[must_use]
     pub const fn close_code(self) -> CloseCode {
         match self {
-            Self::DifferentNetwork { .. } => CloseCode::DIFFERENT_NETWORK,
             Self::WrongVersion { .. } => CloseCode::WRONG_VERSION,
             Self::NotAdmitted => CloseCode::NOT_ADMITTED,
         }
@@ -110,35 +100,49 @@ impl HelloError {
 }
 
 impl Hello {
-    /// Judges the hello of the peer at `peer_side` of the connection. Gives which of this node's `secrets` the peer has proved; a node without any admits those without any.
+    /// Creates the hello of the node at `side`, which proves `secret` or only the network id.
+    #[must_use]
+    pub fn new(
+        side: Side,
+        context: &HelloContext,
+        secret: Option<&NetworkSecret>,
+        incarnation: Incarnation,
+    ) -> Self {
+        let open = NetworkSecret::open(context.network);
+        Self {
+            versions: WIRE_VERSIONS,
+            incarnation,
+            proof: secret.unwrap_or(&open).prove(side, context),
+        }
+    }
+
+    /// Verifies the hello of the peer at `peer_side`, and returns which of `secrets` it proves.
+    ///
+    /// If `secrets` is empty, the peer must prove the network id, and the result is `None`.
     ///
     /// # Errors
-    /// [`HelloError`] where the peer is not to be admitted.
+    /// [`HelloError::NotAdmitted`] if the proof is wrong, and otherwise
+    /// [`HelloError::WrongVersion`] if the nodes have no wire version in common.
     pub fn judge<'a>(
         &self,
         peer_side: Side,
         context: &HelloContext,
         secrets: &'a [NetworkSecret],
     ) -> Result<Option<&'a NetworkSecret>, HelloError> {
-        if self.network != context.network {
-            let (ours, theirs) = (context.network, self.network);
-            return Err(HelloError::DifferentNetwork { ours, theirs });
+        let proves = |secret: &NetworkSecret| secret.verify(peer_side, context, &self.proof);
+        let proved = secrets.iter().find(|secret| proves(secret));
+        let is_open = secrets.is_empty() && proves(&NetworkSecret::open(context.network));
+        // The proof is checked first, so that a stranger does not learn this node's versions.
+        if proved.is_none() && !is_open {
+            return Err(HelloError::NotAdmitted);
         }
-        if self.versions.newest_common(WIRE_VERSIONS).is_none() {
-            return Err(HelloError::WrongVersion {
+        match self.versions.newest_common(WIRE_VERSIONS) {
+            Some(_) => Ok(proved),
+            None => Err(HelloError::WrongVersion {
                 ours: WIRE_VERSIONS,
                 theirs: self.versions,
-            });
+            }),
         }
-        let Some(proof) = &self.proof else {
-            return match secrets.is_empty() {
-                true => Ok(None),
-                false => Err(HelloError::NotAdmitted),
-            };
-        };
-        let mut secrets = secrets.iter();
-        let proved = secrets.find(|secret| secret.verify(peer_side, context, proof));
-        proved.map(Some).ok_or(HelloError::NotAdmitted)
     }
 }
 
@@ -166,6 +170,14 @@ impl NetworkSecret {
             );
             key
         }))
+    }
+
+    /// Returns the key of a network without a secret, which is derived from its id.
+    fn open(network: NetworkId) -> Self {
+        Self(blake3::derive_key(
+            "smalti open network 1",
+            network.as_bytes(),
+        ))
     }
 
     /// The proof that the end at `side` of the connection knows the secret.
@@ -224,12 +236,7 @@ mod tests {
     }
 
     fn hello(secret: Option<&NetworkSecret>, side: Side) -> Hello {
-        Hello {
-            network: context().network,
-            versions: WIRE_VERSIONS,
-            incarnation: Incarnation::from_bytes([1; 16]),
-            proof: secret.map(|secret| secret.prove(side, &context())),
-        }
+        Hello::new(side, &context(), secret, Incarnation::from_bytes([1; 16]))
     }
 
     /// Whether a hello is admitted, and by a secret.
@@ -336,12 +343,16 @@ mod tests {
 
     #[test]
     fn other_networks_and_versions_are_refused_with_their_codes() {
+        let elsewhere = HelloContext {
+            network: NetworkId::from("other"),
+            ..context()
+        };
         let mut stranger = hello(None, Side::Dialer);
-        stranger.network = NetworkId::from("other");
-        let error = stranger.judge(Side::Dialer, &context(), &[]).unwrap_err();
-        assert_eq!(error.close_code(), CloseCode::DIFFERENT_NETWORK);
+        stranger.versions = VersionRange { min: 90, max: 92 };
+        let error = stranger.judge(Side::Dialer, &elsewhere, &[]).unwrap_err();
+        assert_eq!(error.close_code(), CloseCode::NOT_ADMITTED);
         let mut future = hello(None, Side::Dialer);
-        future.versions = VersionRange { min: 9, max: 12 };
+        future.versions = VersionRange { min: 90, max: 92 };
         let error = future.judge(Side::Dialer, &context(), &[]).unwrap_err();
         assert_eq!(error.close_code(), CloseCode::WRONG_VERSION);
     }

@@ -1,7 +1,8 @@
 //! Defects that were found once, each with what brought it about.
 
-use smalti_base::id::{Incarnation, Tag};
+use smalti_base::id::{Incarnation, SecretKey, Tag};
 use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::PeerAddr;
 
 use super::super::*;
 use super::laws::entry;
@@ -65,4 +66,22 @@ fn a_node_that_every_dial_fails_at_once_does_not_dial_without_pause() {
         }
     }
     assert!((1..120).contains(&dials), "{dials} dials in a minute");
+}
+
+#[test]
+fn the_catalog_is_bounded_in_bytes_and_still_accepts_renewals() {
+    let mut single = Single::new(Config::default());
+    let network = single.machine.local().network;
+    let large = |index: u32, renewals: u32| {
+        let key = SecretKey::from(format!("large {index}").as_str());
+        let mut entry = PeerEntry::new(network, PeerAddr::new(key.peer_id(), []));
+        entry.content.extensions.insert(9, vec![0; 59 << 10].into());
+        for _ in 0..renewals {
+            entry.version = entry.version.next();
+        }
+        Command::Feed(VerifiedEntry::sign(entry, &key).unwrap())
+    };
+    let accepted = (0..2_000).take_while(|index| single.request(large(*index, 0)).is_ok());
+    assert!((1_050..1_111).contains(&accepted.count()));
+    single.request(large(0, 200)).unwrap();
 }

@@ -11,7 +11,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Creation;
 use super::host::Event;
-use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
+use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, closed_for_long};
 use crate::connections::{LinkError, Listener};
 use crate::task::Tasks;
 
@@ -26,6 +26,7 @@ pub(crate) struct Registrations;
 
 impl Protocol for Registrations {
     const ALPN: Alpn = Alpn::new("/smalti/registrations/1");
+    const ACCESS: Access = Access::GroupKeys;
     const MESSAGE_LEN_MAX: usize = 256 << 10;
     type Message = Message;
 }

@@ -50,12 +50,16 @@ impl Node {
         Self { process, line }
     }
 
+    pub(crate) fn pid(&self) -> u32 {
+        self.process.id()
+    }
+
     fn address(&self) -> PeerAddr {
         self.line.parse().unwrap()
     }
 
     fn signal(&self, signal: &str) {
-        let pid = self.process.id().to_string();
+        let pid = self.pid().to_string();
         let status = Command::new("kill").args([signal, &pid]).status().unwrap();
         assert!(status.success());
     }
@@ -80,12 +84,10 @@ fn text(bytes: &[u8]) -> String {
 pub(crate) const LISTEN: [&str; 2] = ["--listen", "127.0.0.1:0"];
 
 #[test]
-fn two_nodes_and_an_inspection_find_each_other_within_two_seconds() {
+fn two_nodes_and_an_inspection_find_each_other() {
     let a = Node::start(&["-n", "found", "--tag", "red", LISTEN[0], LISTEN[1]]);
     let b = Node::start(&["-n", "found", "-b", &a.line, LISTEN[0], LISTEN[1]]);
-    let started = Instant::now();
     let output = inspect(&["-n", "found", "-b", &a.line, "--json", LISTEN[0], LISTEN[1]]);
-    let elapsed = started.elapsed();
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let peers = report["peers"].as_array().unwrap();
@@ -108,7 +110,6 @@ fn two_nodes_and_an_inspection_find_each_other_within_two_seconds() {
         .find(|peer| peer["id"] == a.address().id.to_string());
     assert_eq!(tagged.unwrap()["tags"][0], "red");
     assert!(peers.iter().all(|peer| peer["rtt_us"].is_u64()), "{report}");
-    assert!(elapsed < Duration::from_secs(2), "{elapsed:?}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 mod command;
 mod dashboard;
+mod flood;
 mod secrets;
 #[path = "../../../../examples/tests/terminal/mod.rs"]
 mod terminal;
