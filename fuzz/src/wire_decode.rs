@@ -355,6 +355,7 @@ pub fn seeds() -> Vec<Seed> {
     let from = SubscribeFrom {
         subscribe: selective,
         beginning: Beginning::At(place),
+        tickets: None,
     };
     add("subscribe-from", &encode(&from).expect("it can be encoded"));
     let until = Marker::Until {

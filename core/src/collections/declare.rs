@@ -101,6 +101,11 @@ pub trait StreamDef {
     fn admit_consumers(producer: ProducerBuilder<Self::Datum>) -> ProducerBuilder<Self::Datum> {
         producer
     }
+
+    /// Adds the ticket requirements for producers to a consumer. By default there are none.
+    fn admit_producers(consumer: ConsumerBuilder<Self::Datum>) -> ConsumerBuilder<Self::Datum> {
+        consumer
+    }
 }
 
 /// A declared stream that can be produced.
@@ -115,7 +120,7 @@ pub trait StreamProducer: StreamDef {
 pub trait StreamConsumer: StreamDef {
     /// Prepares to consume it.
     fn consumer(network: &Network) -> ConsumerBuilder<Self::Datum> {
-        network.streams().consumer().with_stream_id(Self::ID)
+        Self::admit_producers(network.streams().consumer().with_stream_id(Self::ID))
     }
 }
 
@@ -206,8 +211,17 @@ macro_rules! collection {
 /// Declares a stream: a type that stands for it, with what travels in it and its id, so that producers and consumers
 /// agree.
 ///
-/// With `producer` or `consumer` in front of the name it can be used in that role alone. With `require_ticket V` after the id its producers accept only consumers that
-/// have a ticket which the [validator](crate::tickets::TicketValidator) `V` takes.
+/// With `producer` or `consumer` in front of the name it can be used in that role alone.
+///
+/// Options follow the id, separated by commas. `V` is a
+/// [validator](crate::tickets::TicketValidator). If several options apply to a node, it needs a
+/// valid ticket for each.
+///
+/// | Option | Nodes that need a ticket |
+/// | --- | --- |
+/// | `require_ticket V` | producers and consumers |
+/// | `producer require_ticket V` | producers |
+/// | `consumer require_ticket V` | consumers |
 ///
 /// ```
 /// use serde::{Deserialize, Serialize};
@@ -240,20 +254,20 @@ macro_rules! collection {
 /// ```
 #[macro_export]
 macro_rules! stream {
-    ($(#[$meta:meta])* $visibility:vis producer $name:ident = $message:ty, $id:expr $(, require_ticket $validator:expr)? $(;)?) => {
-        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id $(, require_ticket $validator)?);
+    ($(#[$meta:meta])* $visibility:vis producer $name:ident = $message:ty, $id:expr $(;)? $(, $($options:tt)+)?) => {
+        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $($($options)+)?);
         impl $crate::declare::StreamProducer for $name {}
     };
-    ($(#[$meta:meta])* $visibility:vis consumer $name:ident = $message:ty, $id:expr $(, require_ticket $validator:expr)? $(;)?) => {
-        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id $(, require_ticket $validator)?);
+    ($(#[$meta:meta])* $visibility:vis consumer $name:ident = $message:ty, $id:expr $(;)? $(, $($options:tt)+)?) => {
+        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $($($options)+)?);
         impl $crate::declare::StreamConsumer for $name {}
     };
-    ($(#[$meta:meta])* $visibility:vis $name:ident = $message:ty, $id:expr $(, require_ticket $validator:expr)? $(;)?) => {
-        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id $(, require_ticket $validator)?);
+    ($(#[$meta:meta])* $visibility:vis $name:ident = $message:ty, $id:expr $(;)? $(, $($options:tt)+)?) => {
+        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $($($options)+)?);
         impl $crate::declare::StreamProducer for $name {}
         impl $crate::declare::StreamConsumer for $name {}
     };
-    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident = $message:ty, $id:expr $(, require_ticket $validator:expr)?) => {
+    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident = $message:ty, $id:expr; $($options:tt)*) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug)]
         $visibility struct $name;
@@ -262,9 +276,35 @@ macro_rules! stream {
             type Datum = $message;
             const ID: $crate::StreamId = $crate::unique_id!($id);
 
-            $(fn admit_consumers(producer: $crate::streams::ProducerBuilder<$message>) -> $crate::streams::ProducerBuilder<$message> {
-                producer.require_ticket($validator)
-            })?
+            fn admit_consumers(producer: $crate::streams::ProducerBuilder<$message>) -> $crate::streams::ProducerBuilder<$message> {
+                $crate::stream!(@admit consumer producer; $($options)*)
+            }
+
+            fn admit_producers(consumer: $crate::streams::ConsumerBuilder<$message>) -> $crate::streams::ConsumerBuilder<$message> {
+                $crate::stream!(@admit producer consumer; $($options)*)
+            }
         }
+    };
+    // Applies the options to the builder that validates the tickets of `$holder`.
+    (@admit $holder:ident $builder:expr;) => {
+        $builder
+    };
+    (@admit $holder:ident $builder:expr; require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::stream!(@admit $holder $builder.require_ticket($validator); $($($rest)*)?)
+    };
+    (@admit consumer $builder:expr; consumer require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::stream!(@admit consumer $builder.require_ticket($validator); $($($rest)*)?)
+    };
+    (@admit consumer $builder:expr; producer require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::stream!(@admit consumer $builder; $($($rest)*)?)
+    };
+    (@admit producer $builder:expr; consumer require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::stream!(@admit producer $builder; $($($rest)*)?)
+    };
+    (@admit producer $builder:expr; producer require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::stream!(@admit producer $builder.require_ticket($validator); $($($rest)*)?)
+    };
+    (@admit $holder:ident $builder:expr; $($other:tt)+) => {
+        compile_error!(concat!("invalid stream option `", stringify!($($other)+), "`; expected `require_ticket V`, optionally after `producer` or `consumer`"))
     };
 }

@@ -9,8 +9,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::PeerAddr;
 use smalti_discovery::tickets::{Marks, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass};
 use smalti_discovery::{
-    Catalog, Command, EntryError, Event, LocalChange, OneOrMany, PeerEntry, RequestError,
-    SignedPeerEntry, VerifiedEntry,
+    Catalog, Command, EntryError, EntryVersion, Event, LocalChange, OneOrMany, PeerEntry,
+    RequestError, SignedPeerEntry, VerifiedEntry,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
@@ -157,6 +157,8 @@ impl Discovery {
 
     /// Gives this node a ticket besides those that it has, which it shows to all peers that ask. Add tickets before you join what asks for them.
     ///
+    /// A call or subscription that starts after this method has returned uses the new ticket.
+    ///
     /// A ticket that any node could use must not be seen by others: see [`add_ticket_for`](Self::add_ticket_for).
     ///
     /// # Errors
@@ -178,12 +180,25 @@ impl Discovery {
         self.put_ticket(ticket.into(), Some(audience), None).await
     }
 
-    /// Fetches a ticket by `fetch` and adds it, and fetches another each time that two thirds of its life are over, which takes the place of the one before. A
-    /// renewal that fails is tried for again after 1 s, and then less and less often, at least once a minute. It ends with the node, with a ticket that never expires, and when
-    /// the ticket is [removed](Self::remove_ticket). When a ticket expires is what [`Ticket::expiring_at`] says of it: without that it never does, and is never renewed.
+    /// Fetches a ticket using `fetch`, adds it, and renews it in the background.
+    ///
+    /// A ticket is renewed after two thirds of its remaining lifetime, which
+    /// [`Ticket::expiring_at`] specifies. If the wall clock jumps past that time, or the machine
+    /// resumes from suspend after it, the renewal starts within 10 s.
+    ///
+    /// Each call of `fetch` has a timeout of 30 s. A failed renewal logs a warning and is retried
+    /// with exponential backoff from 1 s to 60 s.
+    ///
+    /// The node presents the old ticket alongside the new one at least until the old one expires,
+    /// provided that both fit into [`TICKET_BYTES_MAX`]. A peer that does not accept the new ticket
+    /// yet therefore continues to admit the node.
+    ///
+    /// Renewal stops if the node shuts down, if a ticket never expires, or if the newest ticket is
+    /// [removed](Self::remove_ticket).
     ///
     /// # Errors
-    /// [`RenewalError`] where the first ticket cannot be had. Nothing goes on then.
+    /// Returns [`RenewalError`] if the first ticket cannot be fetched in time or cannot be added.
+    /// No renewal is scheduled in that case.
     pub async fn renew_ticket<F, T, E>(&self, fetch: F) -> Result<(), RenewalError>
     where
         F: FnMut() -> T + Send + 'static,
@@ -194,6 +209,8 @@ impl Discovery {
     }
 
     /// Takes a ticket away from this node. What peers let it into by this ticket alone ends.
+    ///
+    /// If the ticket is a [renewal](Self::renew_ticket), its predecessors are removed too.
     ///
     /// # Errors
     /// [`Error::ShuttingDown`].
@@ -274,22 +291,29 @@ impl Discovery {
         &self.0.wallet
     }
 
-    /// Puts a ticket in the place of `former`.
-    pub(crate) async fn replace_ticket(
+    /// Returns the version of this node's tickets, or `None` if it has none. A request carries the
+    /// version so that the receiver does not reject the request based on older tickets.
+    pub(crate) fn ticket_version(&self) -> Option<EntryVersion> {
+        self.wallet().version()
+    }
+
+    /// Adds `ticket` as the successor of `predecessor`, unless `predecessor` has been removed.
+    pub(super) async fn add_renewed_ticket(
         &self,
-        former: &Ticket,
+        predecessor: &Ticket,
         ticket: Ticket,
     ) -> Result<(), Error> {
-        self.put_ticket(ticket, None, Some(former)).await
+        self.put_ticket(ticket, None, Some(predecessor)).await
     }
 
     async fn put_ticket(
         &self,
         ticket: Ticket,
         audience: Option<Audience>,
-        former: Option<&Ticket>,
+        renews: Option<&Ticket>,
     ) -> Result<(), Error> {
-        let put = self.wallet().put(ticket.clone(), audience, former);
+        let now = self.0.tasks.runtime().wall();
+        let put = self.wallet().put(ticket.clone(), audience, renews, now);
         match put {
             Ok(()) => {}
             Err(NotTaken::Full) => return Err(Error::TooManyTickets),
@@ -324,6 +348,7 @@ impl Discovery {
             let marks = self.wallet().marks();
             let change = LocalChange::extension(Marks::EXTENSION, marks.to_bytes());
             self.change(change).await?;
+            self.wallet().record_announcement(&self.me());
             // Else another change has come between, which may have been announced before this one.
             if self.wallet().marks() == marks {
                 return Ok(());

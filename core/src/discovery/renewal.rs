@@ -3,7 +3,7 @@
 use std::fmt;
 
 use smalti_base::backoff::Backoff;
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_discovery::tickets::{Expiration, Ticket};
 
 use crate::discovery::{Discovery, Error};
@@ -13,6 +13,10 @@ use crate::task::Tasks;
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 /// The same at most.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// The timeout for fetching one ticket.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval at which a scheduled renewal checks whether the wall clock has jumped.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// There is no ticket to begin with.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,6 +25,9 @@ pub enum RenewalError {
     /// The application's function has failed.
     #[error("no ticket can be fetched: {0}")]
     Fetch(String),
+    /// The application's function did not complete within 30 s.
+    #[error("fetching a ticket timed out after {FETCH_TIMEOUT:?}")]
+    TimedOut,
     /// The ticket is not added.
     #[error(transparent)]
     Discovery(#[from] Error),
@@ -37,40 +44,28 @@ where
     T: Future<Output = Result<Ticket, E>> + Send + 'static,
     E: fmt::Display + Send + 'static,
 {
-    let fetched = fetch().await;
-    let ticket = fetched.map_err(|error| RenewalError::Fetch(error.to_string()))?;
+    let mut ticket = with_timeout(&tasks, fetch()).await?;
     discovery.add_ticket(ticket.clone()).await?;
     let owner = tasks.clone();
     owner.spawn("renew a ticket", async move {
-        let mut ticket = ticket;
-        while let Some(life) = life(&tasks, &ticket) {
-            let runtime = tasks.runtime().clone();
-            runtime
-                .sleep_until(runtime.now() + life * 2 / 3, "renewal of a ticket")
-                .await;
+        let runtime = tasks.runtime().clone();
+        let start = (runtime.now(), runtime.wall());
+        while let Expiration::At(expires) = ticket.expires {
+            renewal_due(&tasks, start, expires).await;
             let mut pause = RETRY_FIRST;
             loop {
                 if !discovery.wallet().holds(&ticket) {
-                    // The application has taken it away.
+                    // The application has removed the ticket.
                     return;
                 }
-                let renewed = match fetch().await {
-                    Ok(renewed) if renewed.expires.is_over(tasks.runtime().wall()) => {
-                        Err("the new one has expired already".to_owned())
-                    }
-                    Ok(renewed) => {
-                        let replaced = discovery.replace_ticket(&ticket, renewed.clone()).await;
-                        replaced.map(|()| renewed).map_err(|it| it.to_string())
-                    }
-                    Err(error) => Err(error.to_string()),
-                };
-                match renewed {
-                    Ok(renewed) => {
-                        ticket = renewed;
-                        break;
-                    }
+                match renew(&discovery, &tasks, &mut ticket, fetch()).await {
+                    Ok(()) if !ticket.expires.is_over(runtime.wall()) => break,
+                    Ok(()) => tracing::warn!(
+                        retry_in = ?pause,
+                        "renewed ticket has already expired; check the issuer and the local clock"
+                    ),
                     Err(error) => {
-                        tracing::warn!(%error, "a ticket cannot be renewed, and is tried for again");
+                        tracing::warn!(%error, retry_in = ?pause, "ticket renewal failed")
                     }
                 }
                 runtime
@@ -83,10 +78,49 @@ where
     Ok(())
 }
 
-/// How long the ticket still counts; `None` where it does for ever. Never so short that it is renewed without a pause.
-fn life(tasks: &Tasks, ticket: &Ticket) -> Option<Duration> {
-    match ticket.expires {
-        Expiration::At(at) => Some(at.since(tasks.runtime().wall()).max(RETRY_FIRST)),
-        Expiration::Never => None,
+async fn with_timeout<E: fmt::Display>(
+    tasks: &Tasks,
+    fetch: impl Future<Output = Result<Ticket, E>>,
+) -> Result<Ticket, RenewalError> {
+    let fetched = tasks.timeout(FETCH_TIMEOUT, "ticket fetch", fetch).await;
+    let fetched = fetched.ok_or(RenewalError::TimedOut)?;
+    fetched.map_err(|error| RenewalError::Fetch(error.to_string()))
+}
+
+/// Fetches the successor of `ticket`, adds it, and stores it in `ticket`.
+///
+/// A ticket that appears to have expired is added too, because this node's clock may be ahead.
+async fn renew<E: fmt::Display>(
+    discovery: &Discovery,
+    tasks: &Tasks,
+    ticket: &mut Ticket,
+    fetch: impl Future<Output = Result<Ticket, E>>,
+) -> Result<(), RenewalError> {
+    let renewed = with_timeout(tasks, fetch).await?;
+    if renewed != *ticket {
+        discovery
+            .add_renewed_ticket(ticket, renewed.clone())
+            .await?;
+        *ticket = renewed;
+    }
+    Ok(())
+}
+
+/// Waits for two thirds of the time until `expires`, on whichever clock reaches that point first.
+///
+/// Neither clock is sufficient. The monotonic clock stops while the machine is suspended, and the
+/// wall clock can be set back. `start` is an earlier reading of both clocks.
+async fn renewal_due(tasks: &Tasks, start: (Instant, WallTime), expires: WallTime) {
+    let runtime = tasks.runtime();
+    let (now, wall) = (runtime.now(), runtime.wall());
+    // If the wall clock was set back, it overstates the lifetime. If it was corrected instead,
+    // the extrapolated time can be past the expiry of every new ticket, and is ignored.
+    let extrapolated = Some(start.1 + now.since(start.0)).filter(|it| *it < expires);
+    let lifetime = expires.since(extrapolated.map_or(wall, |it| it.max(wall)));
+    // The lower bound prevents a busy loop.
+    let delay = lifetime.max(RETRY_FIRST) * 2 / 3;
+    while runtime.now() < now + delay && runtime.wall() < wall + delay {
+        let wake_at = (now + delay).min(runtime.now() + CLOCK_CHECK_INTERVAL);
+        runtime.sleep_until(wake_at, "renewal of a ticket").await;
     }
 }

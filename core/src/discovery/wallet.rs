@@ -7,11 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
+use smalti_base::time::WallTime;
 use smalti_base::wire::Alpn;
 use smalti_discovery::tickets::{
     MESSAGE_LEN_MAX, Mark, Marks, Message, TICKET_BYTES_MAX, TICKETS_ALPN, TICKETS_MAX, Ticket,
     TicketClass,
 };
+use smalti_discovery::{EntryVersion, PeerEntry};
 
 use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, LinkError, Listener, Permit};
@@ -30,10 +32,13 @@ impl Protocol for Showing {
 /// Says to whom a ticket is shown.
 pub(crate) type Audience = Arc<dyn Fn(&PeerId) -> bool + Send + Sync>;
 
+#[derive(Clone)]
 struct Held {
     ticket: Ticket,
     /// Another each time that a ticket is added, so that peers ask again that were not shown it before.
     number: u64,
+    /// Identifies a ticket together with its renewals. The last ticket of a series is the newest.
+    series: u64,
     /// `None`: to everybody.
     audience: Option<Audience>,
 }
@@ -56,6 +61,8 @@ struct Inner {
     run: [u8; 16],
     tickets: Mutex<BTreeMap<TicketClass, Vec<Held>>>,
     added: AtomicU64,
+    /// The last announced marks, and the version of the entry that first contained them.
+    announced: Mutex<(Marks, EntryVersion)>,
 }
 
 impl Wallet {
@@ -67,54 +74,87 @@ impl Wallet {
             run,
             tickets,
             added,
+            announced: Mutex::default(),
         }))
     }
 
-    /// Adds a ticket, in the place of `former` where there is one.
+    /// Adds a ticket. If the ticket is a renewal, `renews` is its predecessor.
+    ///
+    /// Safety: a peer may reject a renewed ticket because its clock is behind or because it lacks
+    /// the new key. The node cannot observe that, so it retains earlier tickets until they expire.
     pub(crate) fn put(
         &self,
         ticket: Ticket,
         audience: Option<Audience>,
-        former: Option<&Ticket>,
+        renews: Option<&Ticket>,
+        now: WallTime,
     ) -> Result<(), NotTaken> {
         let mut tickets = self.lock();
-        if let Some(former) = former {
-            let of_class = tickets.get(&former.class).into_iter().flatten();
-            if !of_class.into_iter().any(|held| held.ticket == *former) {
-                return Err(NotTaken::Gone);
-            }
-        }
+        let series_of = |ticket: &Ticket| {
+            let mut of_class = tickets.get(&ticket.class)?.iter();
+            Some(of_class.find(|held| held.ticket == *ticket)?.series)
+        };
+        let number = self.0.added.fetch_add(1, Ordering::Relaxed);
+        let series = match renews {
+            Some(predecessor) => series_of(predecessor).ok_or(NotTaken::Gone)?,
+            None => series_of(&ticket).unwrap_or(number),
+        };
         if tickets.len() >= TICKETS_MAX && !tickets.contains_key(&ticket.class) {
             return Err(NotTaken::Full);
         }
-        let stays = |held: &Held| Some(&held.ticket) != former && held.ticket != ticket;
-        let others = tickets.get(&ticket.class).into_iter().flatten();
-        let others = others.filter(|held| stays(held));
-        let sizes: Vec<usize> = others.map(|held| held.ticket.data.len()).collect();
-        let bytes = sizes.iter().sum::<usize>() + ticket.data.len();
-        if sizes.len() >= TICKETS_MAX || bytes > TICKET_BYTES_MAX {
-            return Err(NotTaken::Full);
+        let mut retained = tickets.get(&ticket.class).cloned().unwrap_or_default();
+        retained.retain(|held| {
+            // The direct predecessor is always retained, because this node's clock may be ahead.
+            let is_obsolete = held.series == series
+                && held.ticket.expires.is_over(now)
+                && Some(&held.ticket) != renews;
+            held.ticket != ticket && !is_obsolete
+        });
+        let bytes = |held: &[Held]| held.iter().map(|it| it.ticket.data.len()).sum::<usize>();
+        while retained.len() >= TICKETS_MAX
+            || bytes(&retained) + ticket.data.len() > TICKET_BYTES_MAX
+        {
+            // The oldest ticket is evicted last, because peers are most likely to accept it.
+            let evicted = retained.iter().rposition(|held| held.series == series);
+            retained.remove(evicted.ok_or(NotTaken::Full)?);
         }
-        let of_class = tickets.entry(ticket.class).or_default();
-        of_class.retain(stays);
-        let number = self.0.added.fetch_add(1, Ordering::Relaxed);
-        of_class.push(Held {
+        let class = ticket.class;
+        retained.push(Held {
             ticket,
             number,
+            series,
             audience,
         });
+        tickets.insert(class, retained);
         Ok(())
     }
 
-    /// Removes the tickets of a class of which `is_removed` says so.
+    /// Removes the tickets of `class` that match `is_removed`, and the tickets that they renewed.
     pub(crate) fn remove(&self, class: TicketClass, is_removed: impl Fn(&Ticket) -> bool) {
         let mut tickets = self.lock();
         if let Some(of_class) = tickets.get_mut(&class) {
-            of_class.retain(|held| !is_removed(&held.ticket));
+            let removed = of_class.iter().filter(|held| is_removed(&held.ticket));
+            let newest: BTreeMap<u64, u64> = removed.map(|it| (it.series, it.number)).collect();
+            of_class.retain(|held| newest.get(&held.series).is_none_or(|it| held.number > *it));
             if of_class.is_empty() {
                 tickets.remove(&class);
             }
         }
+    }
+
+    /// Records that the node has announced `entry`.
+    pub(crate) fn record_announcement(&self, entry: &PeerEntry) {
+        let marks = Marks::of(entry);
+        let mut announced = self.0.announced.lock().ignore_poison();
+        if marks != announced.0 && entry.version() > announced.1 {
+            *announced = (marks, entry.version());
+        }
+    }
+
+    /// Returns the version of the entry that announced the current tickets, if there are any.
+    pub(crate) fn version(&self) -> Option<EntryVersion> {
+        let announced = self.0.announced.lock().ignore_poison();
+        (announced.0 != Marks::default()).then_some(announced.1)
     }
 
     pub(crate) fn holds(&self, ticket: &Ticket) -> bool {

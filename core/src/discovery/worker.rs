@@ -123,6 +123,7 @@ pub(crate) fn start(
         events: events.clone(),
         receiving,
         replies: BTreeMap::new(),
+        completed: Vec::new(),
         requests: 0,
         wall: (now, wall),
         catalog,
@@ -185,6 +186,8 @@ struct Worker {
     sessions: Sessions,
     /// The callers to be told how a request went.
     replies: BTreeMap<RequestId, oneshot::Sender<Result<(), RequestError>>>,
+    /// The results of the requests that have completed in this turn.
+    completed: Vec<(RequestId, Result<(), RequestError>)>,
     requests: u64,
     /// The wall clock's last reading that the machine knows, and when it was taken.
     wall: (Instant, WallTime),
@@ -290,12 +293,7 @@ impl Host for Worker {
             Output::CatalogChanged { content } => {
                 self.catalog_changed = Some(content || self.catalog_changed == Some(true));
             }
-            Output::Done { request, result } => {
-                if let Some(reply) = self.replies.remove(&request) {
-                    // Nobody listens where the caller has given up.
-                    let _ = reply.send(result);
-                }
-            }
+            Output::Done { request, result } => self.completed.push((request, result)),
             Output::Left => {
                 self.links.close_all();
                 self.receiving.cancel();
@@ -311,6 +309,13 @@ impl Host for Worker {
                 catalog.clone_from(machine.catalog());
                 content
             });
+        }
+        // Reply after publishing the catalog, so that a caller observes its own change.
+        for (request, result) in self.completed.drain(..) {
+            if let Some(reply) = self.replies.remove(&request) {
+                // Sending fails only if the caller has stopped waiting.
+                let _ = reply.send(result);
+            }
         }
         if self.left {
             ControlFlow::Break(())

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use smalti_base::id::Incarnation;
+use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::functions::{Call, Message, PAYLOAD_LEN_MAX, Refusal, Types};
 
@@ -74,6 +75,11 @@ impl Sent {
     /// The run of the node that has it.
     pub(super) fn run(&self) -> Incarnation {
         self.sender.incarnation()
+    }
+
+    /// Cancels the call at the handler.
+    pub(super) fn cancel(&mut self, code: CloseCode) {
+        self.receiver.stop(code);
     }
 
     /// The handler's next answer. Cancellation safe.

@@ -22,14 +22,28 @@ pub trait FunctionDef {
     /// Whether it does no more when it runs twice than when it runs once.
     const IS_IDEMPOTENT: bool;
 
+    /// Adds the ticket requirements for callers to a handler. By default there are none.
+    fn admit_callers(
+        handler: HandlerBuilder<Self::Request, Self::Reply, Self::Error>,
+    ) -> HandlerBuilder<Self::Request, Self::Reply, Self::Error> {
+        handler
+    }
+
+    /// Adds the ticket requirements for handlers to a caller. By default there are none.
+    fn admit_handlers(
+        caller: CallerBuilder<Self::Request, Self::Reply, Self::Error>,
+    ) -> CallerBuilder<Self::Request, Self::Reply, Self::Error> {
+        caller
+    }
+
     /// Prepares to serve it.
     fn handler(network: &Network) -> HandlerBuilder<Self::Request, Self::Reply, Self::Error> {
-        network.functions().handler(Self::ID)
+        Self::admit_callers(network.functions().handler(Self::ID))
     }
 
     /// Prepares to call it.
     fn caller(network: &Network) -> CallerBuilder<Self::Request, Self::Reply, Self::Error> {
-        let caller = network.functions().caller(Self::ID);
+        let caller = Self::admit_handlers(network.functions().caller(Self::ID));
         match Self::IS_IDEMPOTENT {
             true => caller.idempotent(),
             false => caller,
@@ -42,8 +56,18 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 
 /// Declares a function: a type that stands for it, with its types and its id, so that callers and handlers agree.
 ///
-/// It is written as `fn(Request) -> Reply`, or `fn(Request) -> Result<Reply, Error>`. With `idempotent` after the id, a call whose handler was lost is tried again at another one:
-/// say it of functions that do no more when they run twice than when they run once.
+/// The signature is `fn(Request) -> Reply`, or `fn(Request) -> Result<Reply, Error>`.
+///
+/// Options follow the id, separated by commas. `V` is a
+/// [validator](crate::tickets::TicketValidator). If several ticket options apply to a node, it
+/// needs a valid ticket for each. A dispatcher counts as a caller.
+///
+/// | Option | Effect |
+/// | --- | --- |
+/// | `idempotent` | If a handler fails during a call, the call is retried on another handler. |
+/// | `require_ticket V` | Callers and handlers need a ticket. |
+/// | `caller require_ticket V` | Only callers need a ticket. |
+/// | `handler require_ticket V` | Only handlers need a ticket. |
 ///
 /// ```
 /// use serde::{Deserialize, Serialize};
@@ -72,13 +96,13 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 /// ```
 #[macro_export]
 macro_rules! function {
-    ($(#[$meta:meta])* $visibility:vis $name:ident = fn($request:ty) -> Result<$reply:ty, $error:ty>, $id:expr $(, $idempotent:ident)? $(;)?) => {
-        $crate::function!(@define [$(#[$meta])* $visibility] $name, $request, $reply, $error, $id $(, $idempotent)?);
+    ($(#[$meta:meta])* $visibility:vis $name:ident = fn($request:ty) -> Result<$reply:ty, $error:ty>, $id:expr $(;)? $(, $($options:tt)+)?) => {
+        $crate::function!(@define [$(#[$meta])* $visibility] $name, $request, $reply, $error, $id; $($($options)+)?);
     };
-    ($(#[$meta:meta])* $visibility:vis $name:ident = fn($request:ty) -> $reply:ty, $id:expr $(, $idempotent:ident)? $(;)?) => {
-        $crate::function!(@define [$(#[$meta])* $visibility] $name, $request, $reply, $crate::functions::Never, $id $(, $idempotent)?);
+    ($(#[$meta:meta])* $visibility:vis $name:ident = fn($request:ty) -> $reply:ty, $id:expr $(;)? $(, $($options:tt)+)?) => {
+        $crate::function!(@define [$(#[$meta])* $visibility] $name, $request, $reply, $crate::functions::Never, $id; $($($options)+)?);
     };
-    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident, $request:ty, $reply:ty, $error:ty, $id:expr $(, $idempotent:ident)?) => {
+    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident, $request:ty, $reply:ty, $error:ty, $id:expr; $($options:tt)*) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug)]
         $visibility struct $name;
@@ -88,16 +112,50 @@ macro_rules! function {
             type Reply = $reply;
             type Error = $error;
             const ID: $crate::FunctionId = $crate::unique_id!($id);
-            const IS_IDEMPOTENT: bool = $crate::function!(@idempotent $($idempotent)?);
+            const IS_IDEMPOTENT: bool = $crate::function!(@idempotent $($options)*);
+
+            fn admit_callers(handler: $crate::functions::HandlerBuilder<$request, $reply, $error>) -> $crate::functions::HandlerBuilder<$request, $reply, $error> {
+                $crate::function!(@admit caller handler; $($options)*)
+            }
+
+            fn admit_handlers(caller: $crate::functions::CallerBuilder<$request, $reply, $error>) -> $crate::functions::CallerBuilder<$request, $reply, $error> {
+                $crate::function!(@admit handler caller; $($options)*)
+            }
         }
     };
-    (@idempotent) => {
-        false
-    };
-    (@idempotent idempotent) => {
+    (@idempotent idempotent $($rest:tt)*) => {
         true
     };
-    (@idempotent $other:ident) => {
-        compile_error!(concat!("a function has no option `", stringify!($other), "`: there is `idempotent`"))
+    (@idempotent $(caller)? $(handler)? require_ticket $validator:expr, $($rest:tt)*) => {
+        $crate::function!(@idempotent $($rest)*)
+    };
+    // `@admit` reports invalid options.
+    (@idempotent $($other:tt)*) => {
+        false
+    };
+    // Applies the options to the builder that validates the tickets of `$holder`.
+    (@admit $holder:ident $builder:expr;) => {
+        $builder
+    };
+    (@admit $holder:ident $builder:expr; require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::function!(@admit $holder $builder.require_ticket($validator); $($($rest)*)?)
+    };
+    (@admit caller $builder:expr; caller require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::function!(@admit caller $builder.require_ticket($validator); $($($rest)*)?)
+    };
+    (@admit caller $builder:expr; handler require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::function!(@admit caller $builder; $($($rest)*)?)
+    };
+    (@admit handler $builder:expr; caller require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::function!(@admit handler $builder; $($($rest)*)?)
+    };
+    (@admit handler $builder:expr; handler require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
+        $crate::function!(@admit handler $builder.require_ticket($validator); $($($rest)*)?)
+    };
+    (@admit $holder:ident $builder:expr; idempotent $(;)? $(, $($rest:tt)*)?) => {
+        $crate::function!(@admit $holder $builder; $($($rest)*)?)
+    };
+    (@admit $holder:ident $builder:expr; $($other:tt)+) => {
+        compile_error!(concat!("invalid function option `", stringify!($($other)+), "`; expected `idempotent`, or `require_ticket V`, optionally after `caller` or `handler`"))
     };
 }

@@ -66,7 +66,8 @@ pub enum CallError<E> {
     /// The function has run, and gives this error.
     #[error("{0}")]
     Application(E),
-    /// No node serves the function, or none can be reached, until the call's time was over. It has not run.
+    /// No handler was reachable before the timeout. If the caller requires a ticket, only handlers
+    /// with a valid ticket count. The function has not run.
     #[error("no node that serves the function can be reached")]
     Unavailable,
     /// All handlers that there are refuse the call. It has not run.
@@ -81,6 +82,14 @@ pub enum CallError<E> {
     /// The handler was lost while it had the call. It may have run.
     #[error("the handler was lost, and may have run the function")]
     Unknown,
+    /// The handler cancelled the call because this node's ticket expired, was removed, or is no
+    /// longer accepted. The function may have run.
+    #[error("the call was cancelled: this node's ticket has expired or is no longer accepted")]
+    CallerTicketExpired,
+    /// This node cancelled the call because the handler's ticket expired, was removed, or is no
+    /// longer accepted. The function may have run.
+    #[error("the call was cancelled: the handler's ticket has expired or is no longer accepted")]
+    HandlerTicketExpired,
     /// The function has run, and there is no reply: it gives none, has panicked, or gives one that cannot be sent. The log of its node says which.
     #[error("the function has run, and gives no reply")]
     NoReply,
@@ -106,6 +115,8 @@ impl<E> CallError<E> {
             Self::Application(_)
             | Self::TimedOut
             | Self::Unknown
+            | Self::CallerTicketExpired
+            | Self::HandlerTicketExpired
             | Self::NoReply
             | Self::Decode(_) => true,
             Self::Unavailable

@@ -70,6 +70,10 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     }
 
     /// Takes only calls of nodes that have a [ticket](crate::tickets) which `validator` takes; where this is called several times, a good ticket for each.
+    ///
+    /// If the caller's ticket expires during a call, the function's future is dropped and the call
+    /// fails with [`CallerTicketExpired`](super::CallError::CallerTicketExpired). A function that
+    /// runs [to the end](Self::to_the_end) continues, but its replies are not sent.
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);
         self

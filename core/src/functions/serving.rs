@@ -13,6 +13,8 @@ use smalti_base::id::{Digest, FunctionId, PeerId};
 use smalti_base::schema::Difference;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::CloseCode;
+use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::outcomes::{Known, Outcomes};
 use smalti_messaging::functions::{
@@ -28,7 +30,7 @@ use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::meters::{FunctionMeter, Served};
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
-use crate::tickets::Gate;
+use crate::tickets::{Gate, while_admitted};
 use crate::watch;
 
 /// The bytes of requests that a handler has at a time, in KiB.
@@ -61,6 +63,8 @@ pub struct CallContext {
     pub attempt: u32,
     /// The idempotency key, if the caller has set one.
     pub key: Option<Key>,
+    /// The version of the caller's tickets when it sent the call.
+    tickets: Option<EntryVersion>,
 }
 
 /// How a handler serves.
@@ -191,6 +195,7 @@ where
             deadline,
             attempt: call.attempt,
             key: call.key,
+            tickets: call.tickets,
         };
         if call.schema != self.schema
             && sender
@@ -217,13 +222,7 @@ where
         receiver: &mut LinkReceiver<Calls>,
         permit: &mut Option<Permit>,
     ) -> Result<Option<(Q, Room)>, Refusal> {
-        if let Some(gate) = &self.gate {
-            let deciding =
-                self.tasks
-                    .timeout(ADMISSION_TIMEOUT, "admission", gate.decided(&caller));
-            deciding.await.ok_or(Refusal::Busy)?;
-        }
-        self.check_ticket(&caller)?;
+        self.authorize(&caller, call.tickets).await?;
         if call.key.is_some() && self.settings.gives_many {
             return Err(Refusal::KeyRefused);
         }
@@ -252,7 +251,7 @@ where
         let running = self.running.clone().acquire_owned().await;
         let running = running.expect("nobody closes it");
         // Its ticket may have expired while it has waited.
-        self.check_ticket(&caller)?;
+        self.authorize(&caller, call.tickets).await?;
         let room = Room {
             place: (place, held),
             running,
@@ -260,9 +259,45 @@ where
         Ok(Some((request, room)))
     }
 
-    fn check_ticket(&self, caller: &PeerId) -> Result<(), Refusal> {
-        let admits = self.gate.as_ref().is_none_or(|gate| gate.admits(caller));
-        admits.then_some(()).ok_or(Refusal::Rejected)
+    async fn authorize(
+        &self,
+        caller: &PeerId,
+        tickets: Option<EntryVersion>,
+    ) -> Result<(), Refusal> {
+        let Some(gate) = &self.gate else {
+            return Ok(());
+        };
+        let decision = gate.authorize(caller, tickets);
+        match self
+            .tasks
+            .timeout(ADMISSION_TIMEOUT, "admission", decision)
+            .await
+        {
+            Some(true) => Ok(()),
+            Some(false) => Err(Refusal::Rejected),
+            None => Err(Refusal::Busy),
+        }
+    }
+
+    /// Runs `future` while the caller has a valid ticket. Returns `None` if the ticket expires.
+    ///
+    /// Safety: a call can last for a day, so checking the ticket only at the start would let the
+    /// caller receive replies long after its ticket has expired.
+    async fn while_authorized<T>(
+        &self,
+        call: &CallContext,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut future = pin!(future);
+        loop {
+            let output = while_admitted(self.gate.as_ref(), &call.caller, future.as_mut()).await;
+            if output.is_some() {
+                return output;
+            }
+            // The caller may have added a ticket before the call that this node has not validated
+            // yet. The call is paused until that is known.
+            self.authorize(&call.caller, call.tickets).await.ok()?;
+        }
     }
 
     /// What the function gives, up to where it panics.
@@ -289,7 +324,7 @@ where
             false => context.deadline,
         };
         let replies = self.replies(request, context);
-        let told = self.tell(&mut sender, replies, context.deadline);
+        let told = self.tell(&mut sender, replies, &context);
         let told = self.by(ends_at, told).await;
         drop(room);
         match told {
@@ -310,30 +345,39 @@ where
         }
     }
 
-    /// Sends replies as they come, and gives whether the caller has got all. Ends where the caller wants no more, which drops the function's future, unless that runs to its end.
+    /// Sends the replies, and returns whether the caller has received all of them.
+    ///
+    /// If the caller cancels the call or its ticket expires, the function's future is dropped,
+    /// unless the function runs to the end.
     async fn tell(
         &self,
         sender: &mut LinkSender<Calls>,
         replies: impl Stream<Item = Result<Result<R, E>, Panic>>,
-        deadline: Instant,
+        call: &CallContext,
     ) -> Result<bool, Panic> {
+        let deadline = call.deadline;
         let mut replies = pin!(replies);
         let mut is_wanted = true;
         while is_wanted || self.settings.runs_to_end {
-            let given_up = async {
-                match is_wanted {
-                    // This half of the stream is not finished yet, so `stopped` completes only when the caller has given up or is gone.
-                    true => drop(sender.stopped().await),
-                    false => std::future::pending().await,
-                }
-            };
-            let reply = crate::select! {
-                () = given_up => {
+            let reply = if is_wanted {
+                let next = async {
+                    crate::select! {
+                        // This half of the stream is not finished yet, so `stopped` completes only
+                        // if the caller has cancelled the call or is unreachable.
+                        _ = sender.stopped() => None,
+                        reply = replies.next() => Some(reply),
+                    }
+                };
+                let next = self.while_authorized(call, next).await;
+                let Some(reply) = reset_if_expired(next, sender).flatten() else {
                     is_wanted = false;
                     continue;
-                },
-                reply = replies.next() => reply.transpose()?,
+                };
+                reply
+            } else {
+                replies.next().await
             };
+            let reply = reply.transpose()?;
             let said = match reply {
                 Some(Ok(reply)) if self.settings.gives_many => Said::new(Message::Item, &reply),
                 Some(Ok(reply)) => Said::new(Message::Last, &reply),
@@ -349,7 +393,9 @@ where
                     true => deadline.min(self.now() + transfer_timeout(said.len())),
                     false => deadline,
                 };
-                is_wanted = matches!(self.by(until, said.to(sender)).await, Some(Ok(())));
+                let sending = self.by(until, said.to(sender));
+                let sent = self.while_authorized(call, sending).await;
+                is_wanted = matches!(reset_if_expired(sent, sender), Some(Some(Ok(()))));
             }
             if is_last {
                 return Ok(is_wanted);
@@ -405,7 +451,9 @@ where
             end(&mut sender, &self.tasks).await;
             Some(())
         };
-        let _ = self.by(context.deadline, told).await;
+        let told = self.by(context.deadline, told);
+        let told = self.while_authorized(&context, told).await;
+        reset_if_expired(told, &mut sender);
     }
 
     /// Runs the function to its end, and keeps what it has come to.
@@ -450,6 +498,16 @@ where
     fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()> {
         Box::pin(self.attend(incoming))
     }
+}
+
+/// Notifies the caller if `output`, the result of `while_authorized`, reports an expired ticket.
+///
+/// A reset works in the middle of a reply, and discards the replies that are still buffered.
+fn reset_if_expired<T>(output: Option<T>, sender: &mut LinkSender<Calls>) -> Option<T> {
+    if output.is_none() {
+        sender.reset(CloseCode::CALL_TICKET_EXPIRED);
+    }
+    output
 }
 
 /// The request, or why it cannot be read.

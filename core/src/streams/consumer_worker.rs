@@ -335,6 +335,7 @@ impl Worker {
             connections: self.connections.clone(),
             subscribe: self.subscribe.clone(),
             beginning,
+            tickets: self.discovery.ticket_version(),
             state: BytesMut::new(),
             fit: self.fit,
             subscription,

@@ -11,7 +11,7 @@ use smalti_base::schema::{Difference, Schema};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
-use smalti_discovery::{LocalChange, StreamInfo};
+use smalti_discovery::{EntryVersion, LocalChange, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::{
     Beginning, HANDSHAKE_LEN_MAX, Refusal, STREAMS_ALPN, SubscribeFrom,
@@ -214,6 +214,7 @@ impl Streams {
         let SubscribeFrom {
             subscribe,
             beginning,
+            tickets,
         } = request;
         let produced = self.produced(&subscribe.stream);
         let mut request = Request {
@@ -248,7 +249,8 @@ impl Streams {
                 return;
             }
         }
-        self.await_admission(&peer, &produced.admission).await;
+        self.await_admission(&peer, tickets, &produced.admission)
+            .await;
         let is_past = beginning != Beginning::Now;
         if let Some(archive) = produced.archive.filter(|_| is_past) {
             let (opened, reason) = (archive.opened(), "files of a history");
@@ -267,7 +269,12 @@ impl Streams {
     }
 
     /// Completes when it is known whether a consumer's node is accepted, or after a while: it is refused then.
-    async fn await_admission(&self, peer: &PeerId, admission: &Admission) {
+    async fn await_admission(
+        &self,
+        peer: &PeerId,
+        tickets: Option<EntryVersion>,
+        admission: &Admission,
+    ) {
         let Admission {
             gate,
             reads_entries,
@@ -280,7 +287,7 @@ impl Streams {
             let mut catalog = self.0.discovery.catalog_watch();
             let _ = catalog.wait_for(|it| it.get(peer).is_some()).await;
             if let Some(gate) = gate {
-                gate.decided(peer).await;
+                gate.authorize(peer, tickets).await;
             }
         };
         let reason = "whether a node may consume";

@@ -8,6 +8,7 @@ use bytes::{Buf, BytesMut};
 use smalti_base::schema::{Difference, Fit, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Chunks, CloseCode, decode, encode_frame};
+use smalti_discovery::EntryVersion;
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
@@ -44,6 +45,8 @@ pub(super) struct Reader {
     pub(super) connections: Connections,
     pub(super) subscribe: Subscribe,
     pub(super) beginning: Beginning,
+    /// The version of this node's tickets.
+    pub(super) tickets: Option<EntryVersion>,
     /// What has arrived of the state that it is to begin with.
     pub(super) state: BytesMut,
     /// How far the consumer's type reads another one's data.
@@ -363,6 +366,7 @@ impl Reader {
         let asked = SubscribeFrom {
             subscribe: self.subscribe.clone(),
             beginning: self.beginning,
+            tickets: self.tickets,
         };
         encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame).map_err(LinkError::from)?;
         write_all(&mut send, &mut frame.freeze()).await?;

@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use im::OrdMap;
 use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
+use smalti_discovery::EntryVersion;
 use smalti_discovery::tickets::GateId;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::validator::TicketValidator;
-use super::worker::Event;
+use super::worker::{Event, Waiter};
 use crate::watch;
 
 /// What a gate has decided: whether each peer is let in. Those that are not named are undecided.
@@ -116,18 +117,61 @@ impl Gate {
         self.decision(peer) == Some(true)
     }
 
-    /// Completes when the peer is decided on. Cancellation safe.
-    pub(crate) async fn decided(&self, peer: &PeerId) {
-        if self.decision(peer).is_none() {
-            let mut decisions = self.0.decisions.clone();
-            // Fails only where the node shuts down.
-            let _ = decisions.wait_for(|it| it.contains_key(peer)).await;
+    /// Returns whether `peer` is admitted, given the `version` of its tickets from its request
+    /// ([`Discovery::ticket_version`](crate::discovery::Discovery::ticket_version)).
+    ///
+    /// A ticket is announced by gossip, so a request can overtake the announcement. This method
+    /// therefore returns `false` only after it has validated tickets that are at least as new as
+    /// `version`. The peer controls how long that takes, so the caller must apply a timeout.
+    /// Cancel safe.
+    pub(crate) async fn authorize(&self, peer: &PeerId, version: Option<EntryVersion>) -> bool {
+        if self.admits(peer) {
+            return true;
+        }
+        let (reply, is_admitted) = oneshot::channel();
+        let waiter = Waiter {
+            gate: self.0.id,
+            peer: *peer,
+            version,
+            reply,
+        };
+        // Both operations fail only if the node is shutting down.
+        let _ = self.0.events.send(Event::Awaited(waiter));
+        is_admitted.await.unwrap_or(false)
+    }
+
+    /// Waits until `peer` is not admitted, for example because its ticket has expired. Cancel safe.
+    pub(crate) async fn revoked(&self, peer: &PeerId) {
+        let mut decisions = self.0.decisions.clone();
+        let revoked = decisions.wait_for(|it| it.get(peer) != Some(&true));
+        if revoked.await.is_err() {
+            // The node is shutting down, and the caller reports that instead.
+            std::future::pending::<()>().await;
         }
     }
 
     /// Watches what is decided.
     pub(crate) fn decisions(&self) -> watch::Receiver<Decisions> {
         self.0.decisions.clone()
+    }
+}
+
+/// Runs `future` while `gate` admits `peer`, or to completion if there is no gate. Returns `None`
+/// if the peer is no longer admitted.
+pub(crate) async fn while_admitted<F: Future>(
+    gate: Option<&Gate>,
+    peer: &PeerId,
+    future: F,
+) -> Option<F::Output> {
+    let revoked = async {
+        match gate {
+            Some(gate) => gate.revoked(peer).await,
+            None => std::future::pending().await,
+        }
+    };
+    crate::select! {
+        () = revoked => None,
+        output = future => Some(output),
     }
 }
 

@@ -17,7 +17,7 @@ mod gate;
 mod validator;
 mod worker;
 
-pub(crate) use gate::{Decisions, Gate, Gates, Validators, changes};
+pub(crate) use gate::{Decisions, Gate, Gates, Validators, changes, while_admitted};
 pub use smalti_discovery::tickets::{
     Expiration, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass,
 };

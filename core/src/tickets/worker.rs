@@ -13,8 +13,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_discovery::tickets::{
     Decision, Expiration, GateId, Input, Machine, Mark, Marks, Output, Shown, TicketClass,
 };
-use smalti_discovery::{Catalog, Event as Notice};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use smalti_discovery::{Catalog, EntryVersion, Event as Notice};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::gate::{Decisions, Gates, Validators};
@@ -40,6 +40,7 @@ pub(crate) enum Event {
     },
     Closed(GateId),
     Wanted(GateId, PeerId),
+    Awaited(Waiter),
     KeysChanged(GateId),
     Answered {
         peer: PeerId,
@@ -49,6 +50,15 @@ pub(crate) enum Event {
     },
     /// The latest catalog. The next one is not sent before this one is dealt with.
     Catalog(Catalog, OwnedSemaphorePermit),
+}
+
+/// A request that waits for the decision of a gate.
+pub(crate) struct Waiter {
+    pub(super) gate: GateId,
+    pub(super) peer: PeerId,
+    /// A rejection must be based on this version of the peer's entry, or on a later version.
+    pub(super) version: Option<EntryVersion>,
+    pub(super) reply: oneshot::Sender<bool>,
 }
 
 /// Starts to judge tickets. There is no gate yet.
@@ -72,6 +82,7 @@ pub(crate) fn start(
         changed: BTreeSet::new(),
         asked: Arc::new(Semaphore::new(ASKED_MAX)),
         follow_ups: VecDeque::new(),
+        waiters: Vec::new(),
     };
     let driver = tasks.clone();
     tasks.spawn("judge tickets", async move {
@@ -110,6 +121,7 @@ struct Worker {
     changed: BTreeSet<GateId>,
     asked: Arc<Semaphore>,
     follow_ups: VecDeque<Input>,
+    waiters: Vec<Waiter>,
 }
 
 impl Host for Worker {
@@ -150,6 +162,11 @@ impl Host for Worker {
                 peer,
                 marks: self.catalog.get(&peer).map(Marks::of),
             },
+            Event::Awaited(waiter) => {
+                let wanted = Event::Wanted(waiter.gate, waiter.peer);
+                self.waiters.push(waiter);
+                return self.input(wanted);
+            }
             Event::KeysChanged(gate) => Input::KeysChanged(gate),
             Event::Answered {
                 peer,
@@ -212,10 +229,18 @@ impl Host for Worker {
         self.follow_ups.pop_front()
     }
 
-    fn end_turn(&mut self, _: &Machine) -> ControlFlow<()> {
+    fn end_turn(&mut self, machine: &Machine) -> ControlFlow<()> {
         for gate in std::mem::take(&mut self.changed) {
             if let Some(gate) = self.gates.get(&gate) {
                 gate.decided.send_replace(gate.decisions.clone());
+            }
+        }
+        for waiter in std::mem::take(&mut self.waiters) {
+            match self.outcome(&waiter, machine) {
+                // Sending fails only if the request has timed out.
+                Some(is_admitted) => _ = waiter.reply.send(is_admitted),
+                None if waiter.reply.is_closed() => {}
+                None => self.waiters.push(waiter),
             }
         }
         ControlFlow::Continue(())
@@ -223,6 +248,17 @@ impl Host for Worker {
 }
 
 impl Worker {
+    /// Returns whether the peer of `waiter` is admitted, or `None` if that is not known yet.
+    fn outcome(&self, waiter: &Waiter, machine: &Machine) -> Option<bool> {
+        let gate = self.gates.get(&waiter.gate)?;
+        if *gate.decisions.get(&waiter.peer)? {
+            return Some(true);
+        }
+        let version = self.catalog.get(&waiter.peer)?.version();
+        let is_announced = waiter.version.is_none_or(|awaited| awaited <= version);
+        (is_announced && machine.is_current(waiter.gate, &waiter.peer)).then_some(false)
+    }
+
     /// Has tickets judged anew when the validator's keys change.
     fn watch_keys(&self, gate: GateId, validator: &dyn TicketValidator, closed: CancellationToken) {
         let Some(mut changes) = validator.key_changes() else {
@@ -344,6 +380,11 @@ fn best(
         let judged = AssertUnwindSafe(|| validator.validate(ticket, holder));
         let judged = catch_unwind(judged)
             .unwrap_or_else(|_| Err(InvalidTicket::new("the validator has panicked")));
+        let judged = judged.and_then(|until| match until.is_over(holder.now()) {
+            true => Err(InvalidTicket::new("its ticket has expired")),
+            false => Ok(until),
+        });
+        // If all tickets are invalid, the error describes the newest ticket.
         let is_better = match (&best, &judged) {
             (Ok(best), Ok(until)) => until > best,
             (Ok(_), Err(_)) => false,
@@ -353,10 +394,5 @@ fn best(
             best = judged;
         }
     }
-    match best {
-        Ok(until) if until.is_over(holder.now()) => {
-            Err(InvalidTicket::new("its ticket has expired"))
-        }
-        best => best,
-    }
+    best
 }

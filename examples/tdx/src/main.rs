@@ -32,7 +32,7 @@ static FIRMWARE: OnceLock<Measurement> = OnceLock::new();
 
 stream! {
     /// What only the right software may see.
-    pub Secrets = String, "tdx.secrets", require_ticket trusted()
+    pub Secrets = String, "tdx.secrets", consumer require_ticket trusted()
 }
 
 collection! {

@@ -72,6 +72,7 @@ impl Peer {
         let asked = SubscribeFrom {
             subscribe: asked,
             beginning: Beginning::Now,
+            tickets: None,
         };
         encode_frame(&asked, HANDSHAKE_LEN_MAX, &mut frame).expect("it fits");
         let mut stream = self

@@ -16,4 +16,6 @@ mod stream_types;
 mod stream_violations;
 mod streams;
 mod synchronisation;
+mod ticket_calls;
+mod ticket_renewal;
 mod tickets;

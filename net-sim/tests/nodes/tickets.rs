@@ -15,11 +15,11 @@ use smalti_core::tickets::{
 };
 use smalti_sim::{AppResult, Simulation, check};
 
-const PASS: TicketClass = unique_id!("pass");
+pub(crate) const PASS: TicketClass = unique_id!("pass");
 const SAID: StoreId = unique_id!("said");
 
 /// Accepts tickets that name their holder and the time at which they expire.
-struct Passes;
+pub(crate) struct Passes;
 
 impl TicketValidator for Passes {
     fn class(&self) -> TicketClass {
@@ -40,7 +40,7 @@ impl TicketValidator for Passes {
 }
 
 /// A pass for the node that is good for so long.
-fn pass(network: &Network, peer: PeerId, life: Duration) -> Ticket {
+pub(crate) fn pass(network: &Network, peer: PeerId, life: Duration) -> Ticket {
     let until = network.clock().wall() + life;
     let mut data = peer.as_bytes().to_vec();
     data.extend(until.as_micros().to_le_bytes());

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Why a connection or a stream was closed.
 ///
 /// The number travels in QUIC's application error codes. Codes below 1,000 concern the connection; each
-/// subsystem has a range of its own above (streams 10,000, groups 30,000).
+/// subsystem has a range of its own above (streams 10,000, functions 20,000, groups 30,000).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CloseCode(u32);
@@ -70,6 +70,8 @@ codes! {
     STREAM_TOO_SLOW = 10_413, "the consumer is too slow";
     /// The producer has ended.
     STREAM_ENDED = 10_410, "the producer has ended";
+    /// The ticket of the peer expired or was rejected during a call.
+    CALL_TICKET_EXPIRED = 20_403, "the ticket expired during the call";
     /// The peer does not prove a group's key.
     GROUP_NOT_PROVED = 30_401, "the proof of the group's key is wrong";
     /// The peer does not prove that it may write to a group, though it says so.

@@ -174,6 +174,15 @@ struct Known {
     /// Not before this.
     ask_at: Instant,
     failures: u32,
+    last: Option<Attempt>,
+}
+
+/// A completed request for the tickets of a peer.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    mark: Mark,
+    ended: Instant,
+    is_answered: bool,
 }
 
 impl Known {
@@ -183,6 +192,7 @@ impl Known {
             asked: None,
             ask_at: Instant::ZERO,
             failures: 0,
+            last: None,
         }
     }
 }
@@ -223,6 +233,23 @@ impl Machine {
             deadlines: BTreeSet::new(),
             outputs: VecDeque::new(),
         }
+    }
+
+    /// Returns whether the decision of `gate` on `peer` is based on the peer's current tickets,
+    /// according to the catalog.
+    #[must_use]
+    pub fn is_current(&self, gate: GateId, peer: &PeerId) -> bool {
+        let (Some(gate), Some(holder)) = (self.gates.get(&gate), self.holders.get(peer)) else {
+            return false;
+        };
+        let Some(marks) = &holder.marks else {
+            return false;
+        };
+        gate.classes.iter().all(|class| {
+            let last = holder.classes.get(class).and_then(|known| known.last);
+            let is_fetched = |mark| last.is_some_and(|it| it.is_answered && it.mark == mark);
+            marks.get(*class).is_none_or(is_fetched)
+        })
     }
 
     fn want(&mut self, now: Instant, gate: GateId, peer: PeerId, marks: Option<Marks>) {
@@ -315,6 +342,10 @@ impl Machine {
             if is_known || known.asked.is_some() {
                 continue;
             }
+            // The backoff for earlier tickets must not delay a request that depends on a new one.
+            if let Some(last) = known.last.filter(|last| last.mark != mark) {
+                known.ask_at = last.ended + ASK_AT_MOST_EVERY;
+            }
             if now < known.ask_at {
                 self.deadlines.insert((known.ask_at, peer));
                 continue;
@@ -376,6 +407,11 @@ impl Machine {
             return;
         }
         known.asked = None;
+        known.last = Some(Attempt {
+            mark,
+            ended: now,
+            is_answered: tickets.is_some(),
+        });
         let has_any = tickets.as_ref().is_some_and(|tickets| !tickets.is_empty());
         if has_any {
             known.failures = 0;

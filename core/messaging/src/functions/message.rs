@@ -10,7 +10,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_base::wire::Alpn;
 pub use smalti_discovery::FUNCTIONS_MAX;
-use smalti_discovery::PeerEntry;
+use smalti_discovery::{EntryVersion, PeerEntry};
 
 use crate::datum::{Datum, DecodeError};
 
@@ -64,6 +64,9 @@ pub struct Call {
     pub key: Option<Key>,
     /// It was sent before, and nobody knows what became of it.
     pub repeats: Option<Repeats>,
+    /// The version of the caller's catalog entry that announced its current tickets, or `None` if
+    /// it has no tickets. The handler does not reject the call based on older tickets.
+    pub tickets: Option<EntryVersion>,
 }
 
 /// An earlier attempt of a call.

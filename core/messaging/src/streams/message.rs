@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, StreamId, UniqueId};
 use smalti_base::schema::{Difference, SCHEMA_LEN_MAX};
 use smalti_base::wire::{Alpn, CloseCode};
+use smalti_discovery::EntryVersion;
 
 use super::Criteria;
 
@@ -44,6 +45,9 @@ pub struct SubscribeFrom {
     pub subscribe: Subscribe,
     /// Where it is to begin.
     pub beginning: Beginning,
+    /// The version of the consumer's catalog entry that announced its current tickets, or `None` if
+    /// it has no tickets. The producer does not reject the request based on older tickets.
+    pub tickets: Option<EntryVersion>,
 }
 
 /// Where a subscription is to begin, as far as the producer keeps what it has sent.
@@ -195,6 +199,10 @@ mod tests {
                 next: u64::MAX,
             }),
             subscribe,
+            tickets: Some(EntryVersion {
+                run: u64::MAX,
+                sequence: u64::MAX,
+            }),
         };
         let difference = Difference {
             path: "a".repeat(9_999),

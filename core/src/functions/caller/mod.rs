@@ -1,17 +1,20 @@
 //! How functions are called, and when a call is tried again.
 
+mod builder;
+
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+pub use builder::CallerBuilder;
 use bytes::Bytes;
 use futures_core::Stream;
-use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::{Digest, FunctionId, Incarnation, PeerId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::CloseCode;
 use smalti_discovery::{Catalog, PeerEntry};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::balance::Balance;
@@ -20,15 +23,14 @@ use smalti_messaging::functions::{Call, Described, Key, Offered, Refusal, Repeat
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::attempt::{Answer, Sent};
-use super::call;
 use super::call::Calls;
 use super::error::{CallError, payload};
 use super::handle::{Functions, Shared};
 use super::serving::CallContext;
 use crate::connections::LinkError;
-use crate::meters::{FunctionMeter, Served};
-use crate::task::Tasks;
-use crate::tickets::{Gate, TicketValidator, Validators};
+use crate::meters::FunctionMeter;
+use crate::runtime::StreamError;
+use crate::tickets::{Gate, while_admitted};
 
 /// How long a call may take, unless another time is set.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -129,23 +131,37 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
         }
     }
 
-    /// Whether any node serves the function, as far as this one knows.
+    /// Returns whether this node knows a handler that it may call.
+    ///
+    /// If the caller requires a ticket, a handler counts only after its ticket has been validated.
     #[must_use]
     pub fn is_available(&self) -> bool {
-        !self.core.refreshed().handlers.is_empty()
+        self.core.admits_any(&self.core.refreshed().handlers)
     }
 
-    /// Completes when any node serves the function. Cancellation safe.
+    /// Waits until this node knows a handler that it may call. Cancel safe.
     pub async fn available(&self) {
+        let mut decisions = self.core.gate.as_ref().map(Gate::decisions);
         loop {
             let seen = {
                 let state = self.core.refreshed();
-                if !state.handlers.is_empty() {
+                if self.core.admits_any(&state.handlers) {
                     return;
                 }
                 state.seen()
             };
-            self.core.newcomer(seen).await;
+            let decided = async {
+                if let Some(decisions) = &mut decisions
+                    && decisions.changed().await.is_ok()
+                {
+                    return;
+                }
+                std::future::pending().await
+            };
+            crate::select! {
+                () = decided => (),
+                () = self.core.newcomer(seen) => (),
+            }
         }
     }
 
@@ -183,7 +199,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
             deadline,
             key: self.key,
             first_sent: None,
-            may_have_run: false,
+            loss: None,
             may_be_taken: false,
             tried: BTreeSet::new(),
             attempts: 0,
@@ -218,6 +234,8 @@ enum Why {
     Busy,
     TimedOut,
     Unknown,
+    CallerTicketExpired,
+    HandlerTicketExpired,
     ShuttingDown,
 }
 
@@ -229,6 +247,8 @@ impl<E> From<Why> for CallError<E> {
             Why::Busy => Self::Busy,
             Why::TimedOut => Self::TimedOut,
             Why::Unknown => Self::Unknown,
+            Why::CallerTicketExpired => Self::CallerTicketExpired,
+            Why::HandlerTicketExpired => Self::HandlerTicketExpired,
             Why::ShuttingDown => Self::ShuttingDown,
         }
     }
@@ -249,8 +269,8 @@ struct Pursuit<'a> {
     key: Option<Key>,
     /// A call with a key stays with the handler that may have begun it.
     first_sent: Option<First>,
-    /// A handler was lost that had the call.
-    may_have_run: bool,
+    /// The error of the last attempt that may have run the function.
+    loss: Option<Why>,
     /// Since the last pause, at least one handler was busy, unreachable or lost. It may take the call later.
     may_be_taken: bool,
     /// Those that have refused it since the last pause.
@@ -268,8 +288,7 @@ impl Pursuit<'_> {
         // Whatever the last handler has said, an earlier one may have run the function.
         begun.map_err(|why| match why {
             Why::TimedOut => why,
-            _ if self.may_have_run => Why::Unknown,
-            _ => why,
+            _ => self.loss.take().unwrap_or(why),
         })
     }
 
@@ -300,9 +319,17 @@ impl Pursuit<'_> {
                 true => self.left() / 2,
                 false => self.left(),
             };
-            let mut sent = match self.send_to(peer, request, limit).await {
-                Ok(sent) => sent,
-                Err(error) => {
+            // Safety: a request may be confidential. The handler's ticket can expire while this
+            // node connects, or before a call with a key is repeated.
+            let sending = self.send_to(peer, request, limit);
+            let mut sent = match while_admitted(self.core.gate.as_ref(), &peer, sending).await {
+                Some(Ok(sent)) => sent,
+                None if self.first_sent.is_some() => {
+                    self.loss = Some(Why::HandlerTicketExpired);
+                    return Err(Why::HandlerTicketExpired);
+                }
+                None => continue,
+                Some(Err(error)) => {
                     tracing::debug!(peer = %peer.short(), %error, "a handler cannot be reached");
                     under_way.lose();
                     self.may_be_taken = true;
@@ -313,14 +340,15 @@ impl Pursuit<'_> {
                     continue;
                 }
             };
-            match tasks.timeout(self.left(), "call", sent.answer()).await {
+            let answer = self.core.answer(peer, &mut sent);
+            match tasks.timeout(self.left(), "call", answer).await {
                 Some(Ok(Answer::Refused(refusal))) => {
                     drop(under_way);
                     self.refused(peer, refusal).await?;
                 }
                 Some(Ok(answer)) => return Ok((answer, sent, under_way)),
-                Some(Err(error)) => {
-                    tracing::debug!(peer = %peer.short(), %error, "a handler was lost");
+                Some(Err(why)) => {
+                    self.loss = Some(why);
                     let first = First {
                         peer,
                         run: sent.run(),
@@ -363,6 +391,7 @@ impl Pursuit<'_> {
             attempt: self.attempts,
             key: self.key,
             repeats,
+            tickets: core.functions.0.discovery.ticket_version(),
         };
         let sending = Sent::by(link, call, request.clone());
         let sent = tasks.timeout(self.left(), "call", sending).await;
@@ -399,7 +428,6 @@ impl Pursuit<'_> {
     /// The handler was lost, and may have begun.
     async fn lost(&mut self, sent: First) -> Result<(), Why> {
         self.attempts += 1;
-        self.may_have_run = true;
         self.may_be_taken = true;
         let next = self.core.state().retries.after_loss(self.key.is_some());
         match next {
@@ -419,8 +447,9 @@ impl Pursuit<'_> {
     async fn rest(&mut self) -> Result<(), Why> {
         let core = self.core;
         let left = self.left();
+        let is_patient = core.state().retries.is_patient;
         let may_be_taken =
-            std::mem::take(&mut self.may_be_taken) || core.state().retries.is_patient;
+            std::mem::take(&mut self.may_be_taken) || is_patient || core.has_untried(&self.tried);
         // Refusals of others say nothing of the handler that a call with a key stays with.
         let is_refused = self.first_sent.is_none() && matches!(self.why, Why::Rejected(_));
         if left.is_zero() || (is_refused && !may_be_taken) {
@@ -490,6 +519,40 @@ impl Core {
     /// Whether there is more than one handler that was not tried.
     fn has_others(&self, tried: &BTreeSet<PeerId>) -> bool {
         self.state().handlers.difference(tried).nth(1).is_some()
+    }
+
+    /// Returns whether a handler that is not in `tried` has a valid ticket, or may turn out to.
+    fn has_untried(&self, tried: &BTreeSet<PeerId>) -> bool {
+        self.gate.as_ref().is_some_and(|gate| {
+            let state = self.state();
+            let mut untried = state.handlers.difference(tried);
+            untried.any(|peer| gate.decision(peer) != Some(false))
+        })
+    }
+
+    fn admits_any(&self, handlers: &BTreeSet<PeerId>) -> bool {
+        let admits = |peer| self.gate.as_ref().is_none_or(|gate| gate.admits(peer));
+        handlers.iter().any(admits)
+    }
+
+    /// Waits for the next answer of `handler`, while both sides have valid tickets. Cancel safe.
+    async fn answer(&self, handler: PeerId, sent: &mut Sent) -> Result<Answer, Why> {
+        let expired = CloseCode::CALL_TICKET_EXPIRED;
+        let answer = while_admitted(self.gate.as_ref(), &handler, sent.answer()).await;
+        match answer {
+            Some(Ok(answer)) => Ok(answer),
+            Some(Err(LinkError::Stream(StreamError::Reset(code)))) if code == expired => {
+                Err(Why::CallerTicketExpired)
+            }
+            Some(Err(error)) => {
+                tracing::debug!(peer = %handler.short(), %error, "a handler was lost");
+                Err(Why::Unknown)
+            }
+            None => {
+                sent.cancel(expired);
+                Err(Why::HandlerTicketExpired)
+            }
+        }
     }
 
     /// With the handlers that the catalog names now.
@@ -641,11 +704,9 @@ impl<R: Datum, E: Datum> Replies<R, E> {
         let core = self.under_way.core.clone();
         let left = self.deadline.since(core.now());
         let tasks = &core.functions.0.tasks;
-        match tasks.timeout(left, "reply", self.sent.answer()).await {
-            Some(Ok(answer)) => Ok(answer),
-            Some(Err(_)) => Err(Why::Unknown),
-            None => Err(Why::TimedOut),
-        }
+        let answer = core.answer(self.under_way.peer, &mut self.sent);
+        let answer = tasks.timeout(left, "reply", answer).await;
+        answer.unwrap_or(Err(Why::TimedOut))
     }
 
     /// The replies as a stream.
@@ -654,118 +715,5 @@ impl<R: Datum, E: Datum> Replies<R, E> {
             let reply = replies.recv().await?;
             Some((reply, replies))
         })
-    }
-}
-
-/// How a function is called. What is not set keeps its default.
-#[must_use]
-pub struct CallerBuilder<Q, R, E> {
-    functions: Functions,
-    function: FunctionId,
-    is_idempotent: bool,
-    is_patient: bool,
-    timeout: Duration,
-    predicates: Vec<Predicate>,
-    validators: Validators,
-    types: PhantomData<fn(Q) -> (R, E)>,
-}
-
-impl Functions {
-    /// Returns a builder for a caller of `function`. A node never calls its own handler.
-    pub fn caller<Q: Datum, R: Datum, E: Datum>(
-        &self,
-        function: impl Into<FunctionId>,
-    ) -> CallerBuilder<Q, R, E> {
-        CallerBuilder::new(self.clone(), function.into())
-    }
-}
-
-impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
-    fn new(functions: Functions, function: FunctionId) -> Self {
-        Self {
-            functions,
-            function,
-            is_idempotent: false,
-            is_patient: false,
-            timeout: TIMEOUT,
-            predicates: Vec::new(),
-            validators: Validators::default(),
-            types: PhantomData,
-        }
-    }
-
-    /// The function does no more when it runs twice than when it runs once: a call whose handler was lost is made again at another one, for a fifth of the calls at most. Default: it
-    /// may do more, and such a call ends by [`CallError::Unknown`].
-    pub const fn idempotent(mut self) -> Self {
-        self.is_idempotent = true;
-        self
-    }
-
-    /// How long calls may take, retries included. Default: 30 s.
-    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
-        self
-    }
-
-    /// Calls only handlers whose node `predicate` accepts, besides the predicates given before.
-    pub fn require(
-        mut self,
-        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
-    ) -> Self {
-        self.predicates.push(Arc::new(predicate));
-        self
-    }
-
-    /// Calls only handlers whose node has a [ticket](crate::tickets) that `validator` takes; where this is called several times, a good ticket for each.
-    pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
-        self.validators.push(validator);
-        self
-    }
-
-    /// The owner of tasks that belong to the caller.
-    pub(super) fn tasks(&self) -> Tasks {
-        self.functions.0.tasks.child()
-    }
-
-    /// Tries again for as long as it takes, however many calls fail.
-    pub(super) const fn patient(mut self) -> Self {
-        self.is_patient = true;
-        self
-    }
-
-    /// Makes the caller. It finds handlers by the catalog.
-    #[must_use]
-    pub fn build(self) -> Caller<Q, R, E> {
-        let functions = self.functions;
-        let seed = functions.0.tasks.runtime().seed("caller");
-        let gate = functions
-            .0
-            .gates
-            .open(self.function.label(), self.validators);
-        let core = Core {
-            schema: call::schema::<Q, R, E>(),
-            request: Described::of::<Q>(),
-            predicates: self.predicates,
-            gate,
-            meter: functions.0.meters.of(self.function, Served::Elsewhere),
-            places: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            state: Mutex::new(State {
-                catalog: Catalog::default(),
-                handlers: BTreeSet::new(),
-                others: BTreeSet::new(),
-                balance: Balance::default(),
-                retries: Retries::new(self.is_idempotent, self.is_patient),
-                rng: ChaCha8Rng::from_seed(seed),
-            }),
-            function: self.function,
-            functions,
-        };
-        Caller {
-            core: Arc::new(core),
-            timeout: self.timeout,
-            not_after: Instant::FAR_FUTURE,
-            key: None,
-            types: PhantomData,
-        }
     }
 }

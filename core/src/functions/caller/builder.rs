@@ -1,0 +1,139 @@
+//! The builder of callers.
+
+use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::sync::{Arc, Mutex};
+
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::FunctionId;
+use smalti_base::time::{Duration, Instant};
+use smalti_discovery::{Catalog, PeerEntry};
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::Described;
+use smalti_messaging::functions::balance::Balance;
+use smalti_messaging::functions::retries::Retries;
+use tokio::sync::Semaphore;
+
+use super::{Caller, Core, Predicate, State, TIMEOUT, UNDER_WAY_MAX};
+use crate::functions::{Functions, call};
+use crate::meters::Served;
+use crate::task::Tasks;
+use crate::tickets::{TicketValidator, Validators};
+
+/// How a function is called. What is not set keeps its default.
+#[must_use]
+pub struct CallerBuilder<Q, R, E> {
+    functions: Functions,
+    function: FunctionId,
+    is_idempotent: bool,
+    is_patient: bool,
+    timeout: Duration,
+    predicates: Vec<Predicate>,
+    validators: Validators,
+    types: PhantomData<fn(Q) -> (R, E)>,
+}
+
+impl Functions {
+    /// Returns a builder for a caller of `function`. A node never calls its own handler.
+    pub fn caller<Q: Datum, R: Datum, E: Datum>(
+        &self,
+        function: impl Into<FunctionId>,
+    ) -> CallerBuilder<Q, R, E> {
+        CallerBuilder::new(self.clone(), function.into())
+    }
+}
+
+impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
+    fn new(functions: Functions, function: FunctionId) -> Self {
+        Self {
+            functions,
+            function,
+            is_idempotent: false,
+            is_patient: false,
+            timeout: TIMEOUT,
+            predicates: Vec::new(),
+            validators: Validators::default(),
+            types: PhantomData,
+        }
+    }
+
+    /// The function does no more when it runs twice than when it runs once: a call whose handler was lost is made again at another one, for a fifth of the calls at most. Default: it
+    /// may do more, and such a call ends by [`CallError::Unknown`](super::CallError::Unknown).
+    pub const fn idempotent(mut self) -> Self {
+        self.is_idempotent = true;
+        self
+    }
+
+    /// How long calls may take, retries included. Default: 30 s.
+    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Calls only handlers whose node `predicate` accepts, besides the predicates given before.
+    pub fn require(
+        mut self,
+        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.predicates.push(Arc::new(predicate));
+        self
+    }
+
+    /// Calls only handlers whose node has a [ticket](crate::tickets) that `validator` takes; where this is called several times, a good ticket for each.
+    ///
+    /// A request is never sent to any other handler. If the handler's ticket expires during a call,
+    /// the call fails with [`HandlerTicketExpired`](super::CallError::HandlerTicketExpired), unless it is
+    /// [idempotent](Self::idempotent) and can be retried on another handler.
+    pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
+        self.validators.push(validator);
+        self
+    }
+
+    /// The owner of tasks that belong to the caller.
+    pub(in crate::functions) fn tasks(&self) -> Tasks {
+        self.functions.0.tasks.child()
+    }
+
+    /// Tries again for as long as it takes, however many calls fail.
+    pub(in crate::functions) const fn patient(mut self) -> Self {
+        self.is_patient = true;
+        self
+    }
+
+    /// Makes the caller. It finds handlers by the catalog.
+    #[must_use]
+    pub fn build(self) -> Caller<Q, R, E> {
+        let functions = self.functions;
+        let seed = functions.0.tasks.runtime().seed("caller");
+        let gate = functions
+            .0
+            .gates
+            .open(self.function.label(), self.validators);
+        let core = Core {
+            schema: call::schema::<Q, R, E>(),
+            request: Described::of::<Q>(),
+            predicates: self.predicates,
+            gate,
+            meter: functions.0.meters.of(self.function, Served::Elsewhere),
+            places: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
+            state: Mutex::new(State {
+                catalog: Catalog::default(),
+                handlers: BTreeSet::new(),
+                others: BTreeSet::new(),
+                balance: Balance::default(),
+                retries: Retries::new(self.is_idempotent, self.is_patient),
+                rng: ChaCha8Rng::from_seed(seed),
+            }),
+            function: self.function,
+            functions,
+        };
+        Caller {
+            core: Arc::new(core),
+            timeout: self.timeout,
+            not_after: Instant::FAR_FUTURE,
+            key: None,
+            types: PhantomData,
+        }
+    }
+}
