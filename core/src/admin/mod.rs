@@ -11,7 +11,7 @@ use smalti_base::id::PeerId;
 
 use self::inspection::{Inspected, Inspections};
 use self::operations::{Operations, Operators};
-use crate::connections::{Connections, Listener};
+use crate::connections::Listener;
 use crate::task::Tasks;
 
 /// The incoming links of the admin protocols.
@@ -23,7 +23,6 @@ pub(crate) struct Listeners {
 /// Starts serving inspections and admin commands.
 pub(crate) fn start(
     tasks: &Tasks,
-    connections: &Connections,
     inspected: Inspected,
     operators: Option<BTreeSet<PeerId>>,
     listeners: Listeners,
@@ -31,10 +30,7 @@ pub(crate) fn start(
     let groups = inspected.groups.clone();
     let serving = inspection::serve(tasks.clone(), inspected, listeners.inspections);
     tasks.spawn("answer inspections", serving);
-    let operators = Operators {
-        are_all: operators.is_none() && connections.has_secret(),
-        named: Arc::new(operators.unwrap_or_default()),
-    };
+    let operators: Operators = operators.map(Arc::new);
     let serving = operations::serve(tasks.clone(), groups, operators, listeners.operations);
     tasks.spawn("answer operators", serving);
 }

@@ -1,5 +1,7 @@
-//! Orders of operators to groups, from another node: hand over leadership, let a dead voter go, go on without a quorum, pass over an entry;
-//! and backups, from a group and back.
+//! The protocol for admin commands, backups and restores.
+//!
+//! The operator sends one request with its proof. The node authorizes the request and answers with
+//! its own proof. The parts of a backup follow only after both proofs are verified.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,11 +10,18 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::wire::Alpn;
+use smalti_consensus::keys::{AdminSession, MemberProof, OperatorKeys, OperatorProof};
 
 use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, LinkError, Listener, Permit};
-use crate::groups::{Backup, BackupError, Groups, NotABackup, Operation, OperationRefused};
+use crate::groups::{
+    Backup, BackupError, GroupCredentials, Groups, Keyring, NotABackup, Operation, OperationRefused,
+};
 use crate::task::Tasks;
+use crate::tickets::Gate;
+
+/// The label of the TLS exporter that binds the proofs to their connection.
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-admin";
 
 /// So many bytes of a backup are in one message.
 const PART_LEN: usize = 64 << 10;
@@ -32,18 +41,65 @@ impl Protocol for Operations {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// The node that opens the link sends it once.
-    Ask(GroupId, Operation),
-    /// The answer. It does not wait for what follows.
-    Answer(Result<(), OperationRefused>),
-    /// In place of `Ask`: the operator wants a backup of a group. After the answer come its parts.
-    Backup(GroupId),
-    /// In place of `Ask`: the operator has one that is to be put back. After the answer it sends its parts.
-    Restore(GroupId),
+    /// The first message of the operator.
+    Request(Request),
+    /// The node's answer, which does not wait for the result of the command.
+    Answer(Result<Accepted, OperationRefused>),
     /// The next bytes of a backup.
     Part(Bytes),
     /// All parts of a backup were sent, or it has been put back; or why not.
     End(Result<(), BackupError>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Request {
+    group: GroupId,
+    command: Command,
+    proof: OperatorProof,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Command {
+    /// Only exchanges the proofs.
+    Verify,
+    Operate(Operation),
+    /// The node sends the parts of a backup after its answer.
+    Backup,
+    /// The operator sends the parts of a backup after the answer.
+    Restore,
+}
+
+impl Command {
+    /// Returns whether only a writer may run the command. A reader's state is not trusted, but a
+    /// reader must be able to skip an entry at which it has stopped.
+    const fn requires_writer(self) -> bool {
+        !matches!(self, Self::Operate(Operation::Skip(_)))
+    }
+
+    /// Returns whether the command can take longer than the deadline of a [`Permit`].
+    const fn is_slow(self) -> bool {
+        matches!(
+            self,
+            Self::Backup | Self::Restore | Self::Operate(Operation::Delete)
+        )
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Accepted {
+    /// `None` if the node is a reader.
+    proof: Option<Box<MemberProof>>,
+    requires_tickets: bool,
+}
+
+/// A peer that has [proved](crate::Network::verify_member) that it is a writer of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VerifiedMember {
+    /// Whether the peer requires tickets from the members of the group. If it does, pass the same
+    /// validators to [`GroupCredentials::require_ticket`]. Otherwise, a node that has the keys but
+    /// no ticket passes verification too.
+    pub requires_tickets: bool,
 }
 
 /// A node has not done what an operator wants.
@@ -53,6 +109,10 @@ pub enum OperationError {
     /// The node refuses.
     #[error(transparent)]
     Refused(#[from] OperationRefused),
+    /// The peer has not proved that it is a writer of the group that the [`GroupCredentials`]
+    /// describe. No backup data was sent or accepted.
+    #[error("the node has not proved that it is a writer of the group with the given credentials")]
+    Unproved,
     /// The backup was not taken, or not put back.
     #[error(transparent)]
     Backup(#[from] BackupError),
@@ -64,14 +124,8 @@ pub enum OperationError {
     Link(#[from] LinkError),
 }
 
-/// Those that a node takes orders from.
-#[derive(Clone, Default)]
-pub(crate) struct Operators {
-    /// By their ids.
-    pub(crate) named: Arc<BTreeSet<PeerId>>,
-    /// Whether all peers are operators, as each has proved the network's secret.
-    pub(crate) are_all: bool,
-}
+/// The operators that a node names, or `None` if it accepts the credentials of a writer instead.
+pub(crate) type Operators = Option<Arc<BTreeSet<PeerId>>>;
 
 /// Does what operators want, for as long as the node runs.
 pub(crate) async fn serve(
@@ -92,8 +146,8 @@ async fn answer(
     operators: Operators,
 ) {
     let operator = link.peer();
-    drop(permit);
-    let answered = obey(&mut link, &groups, &operators, question).await;
+    let mut permit = Some(permit);
+    let answered = obey(&mut link, &groups, &operators, question, &mut permit).await;
     if let Err(error) = answered {
         tracing::debug!(operator = %operator.short(), %error, "an operator was not answered");
         return;
@@ -104,38 +158,44 @@ async fn answer(
     let _ = sender.stopped().await;
 }
 
-/// Does what an operator wants, and says what has come of it.
+/// Authorizes and runs the request in `first`, and sends the result.
 async fn obey(
     link: &mut Link<Operations>,
     groups: &Groups,
     operators: &Operators,
-    question: Message,
+    first: Message,
+    permit: &mut Option<Permit>,
 ) -> Result<(), LinkError> {
-    let operator = link.peer();
-    let is_named = operators.named.contains(&operator);
-    let (group, wanted) = match &question {
-        Message::Ask(group, operation) => (*group, format!("{operation:?}")),
-        Message::Backup(group) => (*group, "Backup".to_owned()),
-        Message::Restore(group) => (*group, "Restore".to_owned()),
-        _ => return Ok(()),
+    let Message::Request(request) = first else {
+        return Ok(());
     };
-    let done = match &question {
-        _ if !is_named && !operators.are_all => Err(OperationRefused::NotAnOperator),
-        Message::Ask(group, operation) => groups.operate(*group, is_named, *operation).await,
-        // An operator that knows the network's secret need not know the group's key.
-        _ if !is_named => Err(OperationRefused::Unnamed),
-        _ => Ok(()),
+    let (peer, group, command) = (link.peer(), request.group, request.command);
+    let session = session(link, group)?;
+    let authorized = || authorize(groups, operators, peer, &session, &request);
+    let answer = authorized().await;
+    // Only an authorized command may exceed the deadline of the permit.
+    let is_exempt = answer.is_ok() && command.is_slow();
+    let exempt = permit.take_if(|_| is_exempt);
+    let _reservation = exempt.and_then(Permit::without_deadline);
+    let answer = match (answer, command) {
+        (Ok(accepted), Command::Operate(operation)) => {
+            groups.operate(group, operation).await.map(|()| accepted)
+        }
+        (answer, _) => answer,
     };
-    let (operator, short) = (operator.short(), group.short());
-    match &done {
-        Ok(()) => tracing::warn!(%operator, group = %short, %wanted, "an operator is obeyed"),
+    let (operator, short) = (peer.short(), group.short());
+    match &answer {
+        // These are a normal part of every `smalti group` command.
+        Ok(_) | Err(OperationRefused::ReadOnly) if command == Command::Verify => {}
+        Ok(_) => tracing::warn!(%operator, group = %short, ?command, "admin command accepted"),
         Err(why) => {
-            tracing::warn!(%operator, group = %short, %wanted, %why, "an operator was refused");
+            tracing::warn!(%operator, group = %short, ?command, %why, "admin command refused");
         }
     }
-    link.send(&Message::Answer(done)).await?;
-    match question {
-        Message::Backup(_) if done.is_ok() => {
+    let is_accepted = answer.is_ok();
+    link.send(&Message::Answer(answer)).await?;
+    match command {
+        Command::Backup if is_accepted => {
             let taken = groups.backup(group).await;
             let end = match taken {
                 Ok(backup) => send_parts(link, &backup, &mut |_| {}).await.map(Ok)?,
@@ -143,8 +203,14 @@ async fn obey(
             };
             link.send(&Message::End(end)).await
         }
-        Message::Restore(_) if done.is_ok() => {
-            let end = match recv_parts(link, &mut |_| {}).await {
+        Command::Restore if is_accepted => {
+            let received = recv_parts(link, &mut |_| {}).await;
+            // The operator controls how long the upload takes, and its ticket may have expired.
+            if let Err(why) = authorized().await {
+                tracing::warn!(%operator, group = %short, ?command, %why, "admin command refused");
+                return link.send(&Message::Answer(Err(why))).await;
+            }
+            let end = match received {
                 // An operator whose link has ended does not know what comes of it, and may try again elsewhere.
                 Ok(backup) => crate::select! {
                     restored = groups.restore(group, &backup) => restored.map(drop),
@@ -160,6 +226,48 @@ async fn obey(
         }
         _ => Ok(()),
     }
+}
+
+/// Checks that `peer` may send the request, and returns this node's proof.
+async fn authorize(
+    groups: &Groups,
+    operators: &Operators,
+    peer: PeerId,
+    session: &AdminSession,
+    request: &Request,
+) -> Result<Accepted, OperationRefused> {
+    if (operators.as_ref()).is_some_and(|named| !named.contains(&peer)) {
+        return Err(OperationRefused::NotAnOperator);
+    }
+    let keyring = groups.keyring(request.group);
+    let Keyring { key, access, gate } = keyring.ok_or(OperationRefused::NotAMember)?;
+    // Commands can read, replace and delete all data. Unless the node names the operator, the
+    // operator must therefore prove everything that a writer proves.
+    if operators.is_none() {
+        if !request.proof.proves_group_key(session, &key) {
+            return Err(OperationRefused::MissingGroupKey);
+        }
+        let verifier = access.verifier();
+        if verifier.is_some_and(|it| !request.proof.proves_write_key(session, &it)) {
+            return Err(OperationRefused::MissingWriteKey);
+        }
+        if !groups.has_tickets(gate.as_ref(), peer).await {
+            return Err(OperationRefused::MissingTicket);
+        }
+    }
+    if request.command.requires_writer() && !access.may_write() {
+        return Err(OperationRefused::ReadOnly);
+    }
+    Ok(Accepted {
+        proof: MemberProof::new(session, &key, &access).map(Box::new),
+        requires_tickets: gate.is_some(),
+    })
+}
+
+fn session(link: &Link<Operations>, group: GroupId) -> Result<AdminSession, LinkError> {
+    let connection = link.lease().connection();
+    let exporter = connection.export_keying_material(EXPORTER_LABEL, b"")?;
+    Ok(AdminSession { group, exporter })
 }
 
 /// Sends a backup; `told` learns how many bytes are on their way.
@@ -205,57 +313,97 @@ async fn recv_parts(
     }
 }
 
-/// Has `peer` do something with one of its groups.
-pub(crate) async fn ask(
-    connections: &Connections,
+/// The operator's side of one request.
+pub(crate) struct Client<'a> {
+    connections: &'a Connections,
+    groups: &'a Groups,
     peer: PeerId,
     group: GroupId,
-    operation: Operation,
-) -> Result<(), OperationError> {
-    begin(connections, peer, &Message::Ask(group, operation)).await?;
-    Ok(())
+    keys: OperatorKeys,
+    /// Validates the peer's tickets.
+    gate: Option<Gate>,
 }
 
-/// Has `peer` take a backup of one of its groups.
-pub(crate) async fn backup(
-    connections: &Connections,
-    peer: PeerId,
-    group: GroupId,
-    told: &mut (dyn FnMut(usize) + Send),
-) -> Result<Backup, OperationError> {
-    let mut link = begin(connections, peer, &Message::Backup(group)).await?;
-    recv_parts(&mut link, told).await
-}
-
-/// Has `peer` put a backup back into one of its groups.
-pub(crate) async fn restore(
-    connections: &Connections,
-    peer: PeerId,
-    (group, backup): (GroupId, &Backup),
-    told: &mut (dyn FnMut(usize) + Send),
-) -> Result<(), OperationError> {
-    let mut link = begin(connections, peer, &Message::Restore(group)).await?;
-    send_parts(&mut link, backup, told).await?;
-    link.send(&Message::End(Ok(()))).await?;
-    match link.recv().await? {
-        Some(Message::End(done)) => Ok(done?),
-        _ => Err(LinkError::Unanswered { peer }.into()),
-    }
-}
-
-/// Opens a link with a question that the peer does not refuse.
-async fn begin(
-    connections: &Connections,
-    peer: PeerId,
-    question: &Message,
-) -> Result<Link<Operations>, OperationError> {
-    let mut link = connections.open::<Operations>(peer).await?;
-    link.send(question).await?;
-    match link.recv().await? {
-        Some(Message::Answer(done)) => {
-            done?;
-            Ok(link)
+impl<'a> Client<'a> {
+    pub(crate) fn new(
+        connections: &'a Connections,
+        groups: &'a Groups,
+        peer: PeerId,
+        credentials: GroupCredentials,
+    ) -> Self {
+        let group = credentials.group();
+        let (keys, gate) = groups.complete(credentials);
+        Self {
+            connections,
+            groups,
+            peer,
+            group,
+            keys,
+            gate,
         }
-        _ => Err(LinkError::Unanswered { peer }.into()),
+    }
+
+    pub(crate) async fn verify(self) -> Result<VerifiedMember, OperationError> {
+        let (_link, member) = self.request(Command::Verify).await?;
+        Ok(member)
+    }
+
+    pub(crate) async fn operate(self, operation: Operation) -> Result<(), OperationError> {
+        self.request(Command::Operate(operation)).await.map(drop)
+    }
+
+    pub(crate) async fn backup(
+        self,
+        progress: &mut (dyn FnMut(usize) + Send),
+    ) -> Result<Backup, OperationError> {
+        let (mut link, _) = self.request(Command::Backup).await?;
+        recv_parts(&mut link, progress).await
+    }
+
+    pub(crate) async fn restore(
+        self,
+        backup: &Backup,
+        progress: &mut (dyn FnMut(usize) + Send),
+    ) -> Result<(), OperationError> {
+        let (mut link, _) = self.request(Command::Restore).await?;
+        send_parts(&mut link, backup, progress).await?;
+        link.send(&Message::End(Ok(()))).await?;
+        match link.recv().await? {
+            Some(Message::End(done)) => Ok(done?),
+            Some(Message::Answer(Err(why))) => Err(why.into()),
+            _ => Err(LinkError::Unanswered { peer: self.peer }.into()),
+        }
+    }
+
+    /// Sends the request, and returns the link once the peer has accepted the request and proved
+    /// its membership.
+    async fn request(
+        &self,
+        command: Command,
+    ) -> Result<(Link<Operations>, VerifiedMember), OperationError> {
+        let (peer, group) = (self.peer, self.group);
+        let mut link = self.connections.open::<Operations>(peer).await?;
+        let session = session(&link, group)?;
+        let request = Request {
+            group,
+            command,
+            proof: OperatorProof::new(&session, &self.keys),
+        };
+        link.send(&Message::Request(request)).await?;
+        let Some(Message::Answer(answer)) = link.recv().await? else {
+            return Err(LinkError::Unanswered { peer }.into());
+        };
+        let Accepted {
+            proof,
+            requires_tickets,
+        } = answer?;
+        // Otherwise any peer could collect a backup, forge one, or pretend to have run a command.
+        if command.requires_writer() {
+            let has_keys = proof.is_some_and(|proof| proof.is_valid(&session, &self.keys));
+            if !has_keys || !self.groups.has_tickets(self.gate.as_ref(), peer).await {
+                return Err(OperationError::Unproved);
+            }
+        }
+        Ok((link, VerifiedMember { requires_tickets }))
     }
 }

@@ -1,11 +1,12 @@
 //! How a node keeps a collection.
 
-use smalti_base::id::{Digest, StoreId};
+use smalti_base::id::{Digest, GroupId, StoreId};
 use smalti_base::time::Duration;
 use smalti_consensus::Config;
-use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
+use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 
-use crate::groups::{COMMAND_TIMEOUT, Storage};
+use super::{Cell, Collection, Map, Once, PriorityQueue, Set};
+use crate::groups::{COMMAND_TIMEOUT, GroupCredentials, Storage};
 use crate::tickets::{TicketValidator, Validators};
 
 /// How this node keeps a collection. Nodes may differ, and each may be restarted with other settings while the others go on, but for
@@ -248,6 +249,42 @@ impl CollectionConfig {
         self
     }
 
+    /// Returns the credentials for admin commands on the collection `id`, whose group is `group`.
+    ///
+    /// The credentials contain the secrets and ticket validators of this configuration, and apply
+    /// to any kind of collection. An [inspection](crate::Network::inspect) reports the group id.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::{Backup, OperationError};
+    /// use smalti::{GroupId, Network, PeerId};
+    ///
+    /// async fn save(node: &Network, peer: PeerId, id: GroupId) -> Result<Backup, OperationError> {
+    ///     let credentials = CollectionConfig::default().credentials("prices", id);
+    ///     node.backup(peer, credentials, |_| {}).await
+    /// }
+    /// ```
+    #[must_use]
+    pub fn credentials(&self, id: impl Into<StoreId>, group: GroupId) -> GroupCredentials {
+        const KINDS: [&str; 6] = [
+            Cell::<u8>::KIND,
+            Map::<u8, u8>::KIND,
+            Once::<u8>::KIND,
+            PriorityQueue::<u8, u8, u8>::KIND,
+            Set::<u8>::KIND,
+            super::Vec::<u8>::KIND,
+        ];
+        let id = id.into();
+        let keys = OperatorKeys {
+            candidates: KINDS.iter().map(|kind| self.key(kind, id)).collect(),
+            is_secret: self.secret.is_some(),
+            write_key: self.write_secret.clone(),
+        };
+        GroupCredentials::from_parts(group, keys, self.validators.clone())
+    }
+
     /// The key of the group of the collection `id` of this kind.
     pub(super) fn key(&self, kind: &str, id: StoreId) -> GroupKey {
         let mut parts = vec![kind.as_bytes(), id.as_bytes()];
@@ -266,7 +303,6 @@ mod tests {
 
     use super::*;
     use crate::collections::OpenError;
-    use crate::collections::kinds::Cell;
     use crate::groups::JoinError;
     use crate::network::alone::Alone;
 

@@ -13,6 +13,7 @@ use smalti_consensus::{
 };
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 
+use super::authorization::Keyring;
 use super::erased::Erased;
 use super::error::JoinError;
 use super::inbox::{Event, Mailbox, MessageBytes};
@@ -74,7 +75,8 @@ impl Joining {
         let group = self.key.group_id(access.verifier().as_ref());
         let (events, queue) = mpsc::unbounded_channel();
         let registration = self.register(group, &access, events)?;
-        let gate = self.join_creation(&registration, &access);
+        let gate = registration.gate.clone();
+        self.join_creation(&registration, &access);
 
         let queued = Arc::new(MessageBytes::default());
         let mailbox = Arc::new(Mailbox::new(registration.events.clone(), queued.clone()));
@@ -139,10 +141,14 @@ impl Joining {
         let status = Arc::new(Watched::new(GroupStatus::new()));
         let meter = Arc::new(GroupMeter::default());
         let (ended_sender, ended) = watch::channel(false);
+        let gate = (self.groups.0.gates).open(name.clone(), self.validators.clone());
         let joined = Joined {
             name: name.clone(),
-            is_open: access.verifier().is_none(),
-            may_write: access.may_write(),
+            keyring: Keyring {
+                key: self.key.clone(),
+                access: access.clone(),
+                gate: gate.clone(),
+            },
             events: events.clone(),
             is_advertised: None,
             status: status.clone(),
@@ -162,6 +168,7 @@ impl Joining {
         Ok(Registration {
             group,
             name,
+            gate,
             events,
             status,
             meter,
@@ -170,25 +177,21 @@ impl Joining {
         })
     }
 
-    /// Adds the group to the node's group creation. Returns the ticket gate if the group requires
-    /// tickets.
-    fn join_creation(&self, registration: &Registration, access: &WriteAccess) -> Option<Gate> {
+    /// Adds the group to the node's group creation.
+    fn join_creation(&self, registration: &Registration, access: &WriteAccess) {
         let (node, group) = (&self.groups.0, registration.group);
-        let name = registration.name.clone();
-        let gate = node.gates.open(name, self.validators.clone());
         let settings = GroupSettings {
             prover: Prover::new(&self.key, access),
             storage: self.config.storage,
             join_only: self.join_only,
             has_readers: access.verifier().is_some(),
-            needs_ticket: gate.is_some(),
+            needs_ticket: registration.gate.is_some(),
         };
         node.creation
             .join(group, settings, registration.events.clone());
-        if let Some(gate) = &gate {
+        if let Some(gate) = &registration.gate {
             self.await_own_ticket(group, gate);
         }
-        gate
     }
 
     /// Creates the protocol state machine from the application's `state` and the stored data.
@@ -342,6 +345,8 @@ impl Joining {
 struct Registration {
     group: GroupId,
     name: Arc<str>,
+    /// The ticket gate, if the group requires tickets.
+    gate: Option<Gate>,
     events: mpsc::UnboundedSender<Event>,
     status: Arc<Watched<GroupStatus>>,
     meter: Arc<GroupMeter>,

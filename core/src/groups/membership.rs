@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::calls::Outcomes;
 use super::commands::Writer;
-use super::creation::Creation;
+use super::creation::{AfterDelete, Creation};
 use super::error::{CommandError, DeleteError, LeaveError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChanges;
@@ -142,7 +142,7 @@ impl Membership {
         let creation = self.creation.as_ref().ok_or(DeleteError::ReadOnly)?;
         // The node may have joined the group again, and this handle must not delete that group.
         if self.status.get().stopped.is_none() {
-            let stored = creation.delete(self.group);
+            let stored = creation.delete(self.group, AfterDelete::Stop);
             match self
                 .tasks
                 .timeout(self.command_timeout, "delete group", stored)

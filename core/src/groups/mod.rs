@@ -17,6 +17,7 @@
 // | `worker`, `inbox`, `calls` | the task that runs one group's consensus |
 // | `error` | what can go wrong with a group, a command or a query |
 // | `backup` | the state of a group outside the group, and how it comes back |
+// | `authorization` | the credentials that admin commands require |
 // | `skipped` | the entries that an operator has this node pass over |
 // | `level` | whether the node has what its leader had when it was first heard |
 // | `switchboard`, `links`, `peers` | bonds with the members of all groups |
@@ -25,6 +26,7 @@
 // a few lines of `builder`, `handle`, `query` and `erased`. All else, consensus included, is
 // compiled once, in this crate.
 
+mod authorization;
 mod backup;
 mod builder;
 mod bytewise;
@@ -56,6 +58,8 @@ mod view;
 mod waiting;
 mod worker;
 
+pub use authorization::GroupCredentials;
+pub(crate) use authorization::Keyring;
 pub use backup::{Backup, BackupError, NotABackup};
 pub(crate) use builder::COMMAND_TIMEOUT;
 pub use builder::GroupBuilder;
@@ -85,5 +89,5 @@ pub use smalti_consensus::{
 pub use view::{Bond, Bonds, Committed, Condition, GroupStatus, IndexRange, When};
 
 pub use crate::admin::inspection::GroupReport;
-pub use crate::admin::operations::OperationError;
+pub use crate::admin::operations::{OperationError, VerifiedMember};
 pub use crate::streams::Events;

@@ -18,14 +18,14 @@ pub enum Operation {
     /// Keeps this generation of a [conflict](super::GroupStatus::conflict). **The writes of the
     /// other generation are removed.** See [`Group::resolve`](super::Group::resolve).
     Resolve(Generation),
-    /// The group has stopped, since the state machine panics at this entry: the node passes it over from its next start on. What is in
-    /// the entry is refused; none of it was acknowledged. **Every member must do it.** See
+    /// Skips this entry from the node's next start on. The node accepts the command only if its own
+    /// state machine has [panicked at the entry](super::Stopped::Poisoned). The commands in the
+    /// entry are rejected. **Repeat the command on every member that stops at the entry.** See
     /// [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
     Skip(Position),
     /// Creates an empty group without a bootstrap quorum. See [`Groups::create`](super::Groups::create).
     Create,
-    /// Deletes the group on all nodes, and waits for the bootstrap quorum. Requires a named
-    /// operator. See
+    /// Deletes the group on all nodes, and waits for the bootstrap quorum. See
     /// [`Group::delete`](super::Group::delete).
     Delete,
 }
@@ -34,17 +34,22 @@ pub enum Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum OperationRefused {
-    /// The node takes no orders from this one.
+    /// The node [names its operators](crate::NetworkBuilder::with_operators), and the caller is not
+    /// one of them.
     #[error(
-        "the node does not know this one as an operator: give the secret key of one that it names by with_operators (--operator-key). A node that names none obeys \
-         all peers of a network with a secret"
+        "the node accepts admin commands only from the operators that it names with with_operators"
     )]
     NotAnOperator,
-    /// Only those write to the group who know its write key, so only operators that the node was told of decide on it.
-    #[error(
-        "the group has a write key: only operators that are named by with_operators decide on it"
-    )]
-    Restricted,
+    /// The caller has not proved the group key. The key of a collection is derived from the
+    /// collection's name and its secret, if it has one.
+    #[error("the group key is missing or wrong")]
+    MissingGroupKey,
+    /// The group has a write key, which the caller has not proved.
+    #[error("the group's write key is missing or wrong")]
+    MissingWriteKey,
+    /// The group requires a ticket, and the caller has not presented a valid one within 5 s.
+    #[error("a ticket that the group requires is missing or invalid (see the node's log)")]
+    MissingTicket,
     /// The node is not in the group.
     #[error("the node is not in the group, or the group has stopped there")]
     NotAMember,
@@ -63,13 +68,8 @@ pub enum OperationRefused {
     /// The generation to keep is not one of the two generations in conflict.
     #[error("the generation to keep is not part of the conflict")]
     NotInConflict,
-    /// The command reads, replaces or deletes all data, which requires a named operator.
-    #[error(
-        "backup, restore and delete require an operator that the node names with with_operators; pass its key with --operator-key"
-    )]
-    Unnamed,
-    /// The entry is none that has stopped the group there, or will.
-    #[error("the group has not stopped at this entry on the node, nor does it wait before it")]
+    /// The node's state machine has not panicked at the entry to skip.
+    #[error("the state machine of this node has not failed at this entry")]
     NotPoisoned,
     /// Nothing can be written down.
     #[error(

@@ -15,7 +15,8 @@ use smalti_discovery::{Catalog, GroupInfo, LocalChange, PeerEntry, Selection};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::creation::{self, Creation};
+use super::authorization::Keyring;
+use super::creation::{self, AfterDelete, Creation};
 use super::health::Unavailable;
 use super::inbox::Event;
 use super::skipped::SkippedEntries;
@@ -63,10 +64,7 @@ pub(super) struct Shared {
 pub(super) struct Joined {
     /// The group's name for people.
     pub(super) name: Arc<str>,
-    /// Whether everybody may write who knows the group's key.
-    pub(super) is_open: bool,
-    /// Whether this node may.
-    pub(super) may_write: bool,
+    pub(super) keyring: Keyring,
     /// The worker's queue. Sending fails only where the worker has ended, which nothing concerns any more.
     pub(super) events: mpsc::UnboundedSender<Event>,
     /// Whether the catalog lists another node that holds the log, as last reported.
@@ -207,17 +205,24 @@ impl Groups {
         metrics.collect()
     }
 
-    /// Has a group of this node do what an operator wants. `is_named`: the operator is one of those that the node was told of, and
-    /// not just any peer.
+    /// Returns the keys and the ticket gate of a group that this node has joined.
+    pub(crate) fn keyring(&self, group: GroupId) -> Option<Keyring> {
+        self.members().get(&group).map(|it| it.keyring.clone())
+    }
+
+    /// Runs an admin command. The caller must have authorized the operator.
     pub(crate) async fn operate(
         &self,
         group: GroupId,
-        is_named: bool,
         operation: Operation,
     ) -> Result<(), OperationRefused> {
-        let skips = self.begin(group, is_named, operation)?;
+        let skips = self.begin(group, operation)?;
         if operation == Operation::Delete {
-            let stored = self.0.creation.delete(group);
+            // The operator picks an arbitrary node. If that node is only waiting for the group, it
+            // must continue like the other waiting nodes.
+            let generation = self.standing(group).and_then(|(it, _)| it.generation);
+            let after = generation.map_or(AfterDelete::KeepWaiting, |_| AfterDelete::Stop);
+            let stored = self.0.creation.delete(group, after);
             let stored = self
                 .0
                 .tasks
@@ -239,23 +244,16 @@ impl Groups {
     fn begin(
         &self,
         group: GroupId,
-        is_named: bool,
         operation: Operation,
     ) -> Result<Option<(Generation, Position)>, OperationRefused> {
         let members = self.members();
         let joined = members.get(&group).ok_or(OperationRefused::NotAMember)?;
-        // Peers that may not write to it are not to decide what is kept of it.
-        if !is_named && !joined.is_open {
-            return Err(OperationRefused::Restricted);
-        }
         let status = joined.status.get();
         let event = match operation {
             Operation::Create => {
                 drop(members);
                 return self.create(group).map(|()| None);
             }
-            Operation::Delete if !is_named => return Err(OperationRefused::Unnamed),
-            Operation::Delete if !joined.may_write => return Err(OperationRefused::ReadOnly),
             Operation::Delete if joined.is_over => return Err(OperationRefused::NotAMember),
             Operation::Delete => return Ok(None),
             Operation::TransferLeadership if status.is_leader() => Event::TransferLeadership,
@@ -263,25 +261,23 @@ impl Groups {
             Operation::TransferLeadership | Operation::Remove(_) => {
                 return Err(OperationRefused::NotTheLeader);
             }
-            // Its log counts for nothing.
-            Operation::Recover if !joined.may_write => return Err(OperationRefused::ReadOnly),
             Operation::Recover if status.stalled.is_some() => Event::Recover,
             Operation::Recover => return Err(OperationRefused::HasQuorum),
             Operation::Resolve(keep) => {
-                status.check_resolve(keep, joined.may_write)?;
+                status.check_resolve(keep, joined.keyring.may_write())?;
                 Event::Resolve(keep)
             }
             Operation::Skip(wanted) => {
-                let is_reached = match status.stopped {
-                    Some(Stopped::Poisoned { entry, .. }) => entry == wanted,
-                    // Those that have stopped were a majority before it came to the entry.
-                    None => !status.is_online && status.applied < wanted.index,
-                    Some(_) => false,
-                };
+                // Any other entry may hold an acknowledged write, which a skip would delete at the
+                // next restart.
+                let has_failed = matches!(
+                    status.stopped,
+                    Some(Stopped::Poisoned { entry, .. }) if entry == wanted
+                );
                 if !joined.is_durable {
                     return Err(OperationRefused::NotStored);
                 }
-                let skipped = status.generation.filter(|_| is_reached);
+                let skipped = status.generation.filter(|_| has_failed);
                 let skipped = skipped.map(|of| Some((of, wanted)));
                 return skipped.ok_or(OperationRefused::NotPoisoned);
             }
@@ -303,7 +299,7 @@ impl Groups {
     pub(super) fn standing(&self, group: GroupId) -> Option<(GroupStatus, bool)> {
         let members = self.members();
         let joined = members.get(&group).filter(|joined| !joined.is_over)?;
-        Some((joined.status.get(), joined.may_write))
+        Some((joined.status.get(), joined.keyring.may_write()))
     }
 
     /// How often peers have broken the protocol of bonds since the node's start.

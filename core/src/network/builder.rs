@@ -295,10 +295,13 @@ impl NetworkBuilder {
         self
     }
 
-    /// The nodes whose orders this one carries out in its groups, as `smalti group` gives them: to hand over leadership, to remove a dead voter, to
-    /// [go on without a quorum](crate::groups::Group::recover), to pass over an entry, and to take and put back backups. Only those named here are obeyed then; with an
-    /// empty list nobody is. Default, but for backups: all peers where the network has a
-    /// [secret](Self::with_network_secret), but for groups with a [write key](crate::groups::GroupBuilder::with_write_key); nobody where it has none.
+    /// Sets the nodes from which this node accepts [admin commands](crate::Network::operate),
+    /// including backup and restore.
+    ///
+    /// A named operator needs no key or ticket of a group. All other peers are refused, so an
+    /// empty list disables admin commands. By default, the node names no operators, and accepts a
+    /// command from any peer that has the [credentials](crate::groups::GroupCredentials) of a
+    /// writer of the group.
     pub fn with_operators(mut self, operators: impl IntoIterator<Item = PeerId>) -> Self {
         self.operators = Some(operators.into_iter().collect());
         self

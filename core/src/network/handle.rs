@@ -4,22 +4,22 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use smalti_base::id::{GroupId, NetworkId, PeerId, SecretKey};
+use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, PeerAddr};
 use smalti_consensus::StorageError;
 use tokio_util::sync::CancellationToken;
 
 use super::builder::NetworkBuilder;
+use crate::admin::inspection;
 use crate::admin::inspection::Inspection;
 use crate::admin::metrics::Metrics;
-use crate::admin::operations::OperationError;
-use crate::admin::{inspection, operations};
+use crate::admin::operations::{Client, OperationError, VerifiedMember};
 use crate::connections::{Connections, LinkError, WayTo};
 use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
 use crate::functions::Functions;
-use crate::groups::{Backup, Groups, Operation};
+use crate::groups::{Backup, GroupCredentials, Groups, Operation};
 use crate::network::{Backend, Provides, World};
 use crate::runtime::{BindError, Endpoint};
 use crate::store::Store;
@@ -286,50 +286,96 @@ impl Network {
         self.0.connections.way_to(peer)
     }
 
-    /// Has a peer do something with a group that it is in, as an operator: see [`NetworkBuilder::with_operators`]. Returns once the peer has begun with it, and
-    /// [`inspect`](Self::inspect) tells what has become of it.
+    /// Sends an admin command to `peer`, which must be a member of the group.
     ///
-    /// Where it is dropped before it ends, the peer may do it all the same.
+    /// This node must be a [named operator](NetworkBuilder::with_operators) of the peer. If the
+    /// peer names no operators, this node must have the [credentials](GroupCredentials) of a
+    /// writer. `group` is either a `GroupCredentials` or a group id, which uses this node's own
+    /// keys if it has joined the group.
+    ///
+    /// The method returns once the peer has started the operation. Use [`inspect`](Self::inspect)
+    /// to observe the result.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// - [`OperationError::Refused`] if a credential is missing or the operation does not apply.
+    /// - [`OperationError::Unproved`] if the peer does not prove that it is a writer of the group.
+    ///   [`Operation::Skip`] affects only the peer, and requires no such proof.
+    /// - [`OperationError::Link`] if the connection fails. The operation may have taken effect.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the operation may still take effect.
     pub async fn operate(
         &self,
         peer: PeerId,
-        group: GroupId,
+        group: impl Into<GroupCredentials>,
         operation: Operation,
     ) -> Result<(), OperationError> {
-        operations::ask(&self.0.connections, peer, group, operation).await
+        let client = self.admin_client(peer, group.into());
+        client.operate(operation).await
     }
 
-    /// Has a peer take a [backup](crate::groups::Groups::backup) of a group that it is in, as an operator that it knows by id: see
-    /// [`NetworkBuilder::with_operators`]. `progress` learns how many bytes have come. Cancellation safe.
+    /// Verifies that `peer` is a writer of the group and accepts admin commands from this node.
+    ///
+    /// The reports of [`inspect`](Self::inspect) are not authenticated. Call this method before
+    /// you base a decision on one. It changes nothing, and is cancel safe.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// [`OperationError::Refused`] if a [credential](GroupCredentials) is missing or the peer is a
+    /// reader, [`OperationError::Unproved`] if the peer's proof is invalid, and
+    /// [`OperationError::Link`] if the connection fails.
+    pub async fn verify_member(
+        &self,
+        peer: PeerId,
+        group: impl Into<GroupCredentials>,
+    ) -> Result<VerifiedMember, OperationError> {
+        self.admin_client(peer, group.into()).verify().await
+    }
+
+    /// Requests a [backup](crate::groups::Groups::backup) of a group from `peer`.
+    ///
+    /// The request is authorized as for [`operate`](Self::operate). No data is accepted until the
+    /// peer has proved that it is a writer of the group. `progress` is called with the number of
+    /// bytes received so far. The method is cancel safe.
+    ///
+    /// # Errors
+    /// The errors of [`verify_member`](Self::verify_member), [`OperationError::Backup`] if the peer
+    /// cannot take the backup, and [`OperationError::NotABackup`] if the data is invalid.
     pub async fn backup(
         &self,
         peer: PeerId,
-        group: GroupId,
+        group: impl Into<GroupCredentials>,
         mut progress: impl FnMut(usize) + Send,
     ) -> Result<Backup, OperationError> {
-        operations::backup(&self.0.connections, peer, group, &mut progress).await
+        let client = self.admin_client(peer, group.into());
+        client.backup(&mut progress).await
     }
 
-    /// Has a peer [put a backup back](crate::groups::Groups::restore) into a group that it is in, as an operator that it knows by id. **What was written since the
-    /// backup was taken is lost.** `progress` learns how many bytes were sent. Where it is dropped before it ends, it may be done all the same.
+    /// Sends a backup to `peer`, which [restores](crate::groups::Groups::restore) the group from
+    /// it. **Writes since the backup are lost.**
+    ///
+    /// The request is authorized as for [`operate`](Self::operate). No data is sent until the peer
+    /// has proved that it is a writer of the group. `progress` is called with the number of bytes
+    /// sent so far.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// The errors of [`verify_member`](Self::verify_member), and [`OperationError::Backup`] if the
+    /// restore fails. After [`OperationError::Link`], the restore may have taken effect.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the restore may still take effect.
     pub async fn restore(
         &self,
         peer: PeerId,
-        group: GroupId,
+        group: impl Into<GroupCredentials>,
         backup: &Backup,
         mut progress: impl FnMut(usize) + Send,
     ) -> Result<(), OperationError> {
-        let wanted = (group, backup);
-        operations::restore(&self.0.connections, peer, wanted, &mut progress).await
+        let client = self.admin_client(peer, group.into());
+        client.restore(backup, &mut progress).await
+    }
+
+    fn admin_client(&self, peer: PeerId, credentials: GroupCredentials) -> Client<'_> {
+        Client::new(&self.0.connections, &self.0.groups, peer, credentials)
     }
 
     /// How often peers have broken a protocol since the node's start; each time their connection was closed.

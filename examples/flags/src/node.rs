@@ -40,7 +40,7 @@ pub(crate) struct Options {
     /// The minimum number of bootstrap peers that must agree before a group is created.
     #[arg(long, env = "SMALTI_BOOTSTRAP_EXPECT", value_name = "NODES")]
     bootstrap_expect: Option<u32>,
-    /// The id of an operator who may take backups, restore them and delete groups.
+    /// The id of the only operator who may run `smalti group` [default: any writer].
     #[arg(long, env = "SMALTI_OPERATOR", value_name = "ID")]
     operator: Option<PeerId>,
     /// The UDP address for traffic between nodes.

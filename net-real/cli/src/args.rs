@@ -10,7 +10,7 @@ use smalti::SecretKey;
 use smalti::discovery::BootstrapPeer;
 use smalti::groups::Cursor;
 
-use crate::group::Action;
+use crate::group::{Action, CredentialArguments};
 use crate::ticket::TicketArguments;
 use crate::{dashboard, secret};
 
@@ -148,8 +148,9 @@ pub(crate) enum Command {
     /// Does something about a group: takes a backup or puts one back, hands over its leadership, removes a voter that is gone for good, has it go on after
     /// it has lost its quorum, or pass over an entry at which it stops.
     ///
-    /// Says first what will happen, and asks where that is dangerous. Nodes take orders only from their operators: all peers of a network with a secret, or
-    /// those that the application names by `with_operators`.
+    /// Each command prints its effect first, and asks for confirmation if it is dangerous. A node
+    /// accepts commands from the operators that it names with `with_operators`. If it names none,
+    /// it requires the credentials of a writer: the group's secret, write key and tickets, if any.
     #[command(after_long_help = EXIT_CODES)]
     Group {
         #[command(subcommand)]
@@ -170,7 +171,7 @@ pub(crate) enum GroupCommand {
     /// Delete a group and all of its data on every node
     ///
     /// The group does not need a quorum of its voters. Nodes that are down delete their data when
-    /// they return. Requires an operator that the nodes name with `with_operators`.
+    /// they return.
     ///
     /// Example: smalti group delete orders --operator-key-file operator.key
     Delete(OperatorArguments),
@@ -201,7 +202,12 @@ pub(crate) enum GroupCommand {
         #[arg(long, env = "SMALTI_KEEP", value_name = "GENERATION")]
         keep: String,
     },
-    /// Has the members pass over an entry of the log at which the state machine panics on every node. Start the nodes anew afterwards.
+    /// Skip a log entry at which the state machine panics
+    ///
+    /// Only members that have stopped at the entry accept the command. Restart them afterwards,
+    /// and repeat the command if other members then stop at the same entry.
+    ///
+    /// Example: smalti group skip orders 17@4
     Skip {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -211,8 +217,6 @@ pub(crate) enum GroupCommand {
         entry: Cursor,
     },
     /// Writes the state of a group or collection to a file. The group goes on meanwhile.
-    ///
-    /// Nodes do this, and put backups back, only for operators that their application names by `with_operators`.
     Backup {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -302,6 +306,9 @@ pub(crate) struct OperatorArguments {
     /// Does not ask whether to go on.
     #[arg(long, short, env = "SMALTI_YES")]
     pub(crate) yes: bool,
+
+    #[command(flatten)]
+    pub(crate) credentials: CredentialArguments,
 }
 
 /// What all commands take.

@@ -163,8 +163,10 @@ struct Poisoned {
     names: Names,
     /// The entry that has stopped the group.
     entry: Rc<RefCell<Option<Cursor>>>,
-    /// Whether all pass over it.
-    is_skipped: Rc<RefCell<bool>>,
+    /// The hosts that have accepted a skip and must be restarted.
+    to_restart: Rc<RefCell<Vec<&'static str>>>,
+    /// Whether all members are online again.
+    is_recovered: Rc<RefCell<bool>>,
     /// The sum after the restart.
     sum: Rc<RefCell<Option<u32>>>,
 }
@@ -178,51 +180,73 @@ async fn add(network: Network, name: &'static str, shared: Poisoned) -> AppResul
         .with_storage(Storage::Durable)
         .join()
         .await?;
-    group.when().online().await;
-    while group.status().voters.len() < 3 {
-        group.when().committed().await;
+    let write = async {
+        group.when().online().await;
+        while group.status().voters.len() < 3 {
+            group.when().committed().await;
+        }
+        if name == "a" && shared.entry.borrow().is_none() {
+            group.execute(30).await?;
+            // The group stops at this command, so it has no result.
+            let _ = group.execute(13).await;
+        }
+        while name == "a" && !*shared.is_recovered.borrow() {
+            sleep(Duration::from_millis(100)).await;
+        }
+        if name == "a" {
+            *shared.sum.borrow_mut() = Some(group.execute(4).await?.output);
+        }
+        std::future::pending().await
+    };
+    let watch = async {
+        loop {
+            if let Some(Stopped::Poisoned { entry, .. }) = group.status().stopped {
+                *shared.entry.borrow_mut() = Some(entry);
+                return std::future::pending().await;
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    smalti_core::select! {
+        result = write => result,
+        result = watch => result,
     }
-    let is_again = *shared.is_skipped.borrow();
-    if name == "a" && !is_again {
-        group.execute(30).await?;
-        // Nobody ever knows what becomes of it.
-        let _ = group.execute(13).await;
-    }
-    if name == "a" && is_again {
-        *shared.sum.borrow_mut() = Some(group.execute(4).await?.output);
-    }
-    group.when().offline().await;
-    if let Some(Stopped::Poisoned { entry, .. }) = group.status().stopped {
-        *shared.entry.borrow_mut() = Some(entry);
-    }
-    std::future::pending().await
 }
 
+/// Follows the documented procedure: skips the entry on the members that have stopped, restarts
+/// them, and repeats this until all members are online.
 async fn skip(network: Network, shared: Poisoned) -> AppResult {
     let names = shared.names.clone();
     let operator = Operator { network, names };
-    let reports = loop {
-        let reports = operator.reports().await;
-        // The third never learns that the entry is committed.
-        let stopped = reports.iter().filter(|(_, it)| it.role == Role::Stopped);
-        if reports.len() == 3 && stopped.count() == 2 && reports.iter().all(|(_, it)| !it.is_online)
-        {
-            break reports;
-        }
-        sleep(Duration::from_millis(100)).await;
-    };
-    let entry = shared.entry.borrow().expect("the hosts have noted it");
-    for (peer, report) in &reports {
-        let skip = |entry| {
-            operator
-                .network
-                .operate(*peer, report.group, Operation::Skip(entry))
+    let mut rounds = Vec::new();
+    loop {
+        sleep(Duration::from_secs(10)).await;
+        let Some(entry) = *shared.entry.borrow() else {
+            continue;
         };
-        let refused = skip(Cursor::ZERO).await;
-        assert_eq!(refused, Err(OperationRefused::NotPoisoned.into()));
-        skip(entry).await?;
+        let reports = operator.reports().await;
+        if reports.len() == 3 && reports.iter().all(|(_, it)| it.is_online) {
+            break;
+        }
+        let mut skipped = Vec::new();
+        for (peer, report) in &reports {
+            let network = &operator.network;
+            let skip = |entry| network.operate(*peer, report.group, Operation::Skip(entry));
+            let refused = Err(OperationRefused::NotPoisoned.into());
+            assert_eq!(skip(Cursor::ZERO).await, refused);
+            if report.role == Role::Stopped {
+                skip(entry).await?;
+                skipped.push(operator.names.borrow()[peer]);
+            } else {
+                assert_eq!(skip(entry).await, refused);
+            }
+        }
+        rounds.push(skipped.len());
+        *shared.to_restart.borrow_mut() = skipped;
     }
-    *shared.is_skipped.borrow_mut() = true;
+    // The third member learns that the entry is committed only after the others have restarted.
+    assert_eq!(rounds, [2, 1]);
+    *shared.is_recovered.borrow_mut() = true;
     std::future::pending().await
 }
 
@@ -251,10 +275,15 @@ fn a_group_goes_on_once_all_pass_over_the_entry_that_has_stopped_it() {
         .script(move |control| {
             let shared = of_script.clone();
             async move {
-                control.wait_until(|| *shared.is_skipped.borrow()).await;
-                control.crash(HOSTS);
-                control.restart(HOSTS);
-                control.wait_until(|| shared.sum.borrow().is_some()).await;
+                let is_done = || shared.sum.borrow().is_some();
+                while !is_done() {
+                    let has_work = || is_done() || !shared.to_restart.borrow().is_empty();
+                    control.wait_until(has_work).await;
+                    for host in shared.to_restart.take() {
+                        control.crash(host);
+                        control.restart(host);
+                    }
+                }
             }
         })
         .run()

@@ -5,6 +5,7 @@
     reason = "applications keep time by tokio, whose clock is simulated"
 )]
 
+mod authorization;
 mod backups;
 mod bonds;
 mod by_address;

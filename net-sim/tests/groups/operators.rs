@@ -8,13 +8,13 @@ use std::time::Duration;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_core::Network;
 use smalti_core::groups::{
-    ConsensusConfig, GroupKey, GroupReport, Operation, OperationError, OperationRefused, Storage,
-    WriteKey,
+    ConsensusConfig, GroupCredentials, GroupKey, GroupReport, Operation, OperationError,
+    OperationRefused, Storage, WriteKey,
 };
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::journal::join_with;
+use crate::journal::{join_with, key};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 const SECRET: &str = "only we know it";
@@ -79,7 +79,8 @@ impl Operator {
         group: GroupId,
         operation: Operation,
     ) -> Result<(), OperationRefused> {
-        match self.network.operate(peer, group, operation).await {
+        let credentials = GroupCredentials::new(group).with_key(key());
+        match self.network.operate(peer, credentials, operation).await {
             Ok(()) => Ok(()),
             Err(OperationError::Refused(why)) => Err(why),
             Err(error) => panic!("{error}"),
@@ -203,24 +204,19 @@ async fn operate(operator: Operator, wishes: Rc<RefCell<Wishes>>) -> AppResult {
 }
 
 #[test]
-fn only_operators_are_obeyed_and_named_ones_alone_where_writing_takes_a_key() {
+fn a_node_that_names_operators_accepts_only_those_and_requires_no_write_key() {
     let names = Names::default();
     let operator = smalti_base::id::SecretKey::from("operator");
     let id = operator.peer_id();
-    // A network without a secret; "b" knows the operator, and "c" has a group with a write key.
-    let of_host = [("a", false, false), ("b", true, false), ("c", true, true)];
+    // "a" names another operator, and "c" has a group with a write key.
+    let other = PeerId::from_bytes([1; 32]);
+    let of_host = [("a", other, false), ("b", id, false), ("c", id, true)];
     let mut simulation = Simulation::new(8).duration(Duration::from_secs(60));
-    for (name, knows_operator, is_restricted) in of_host {
+    for (name, named, is_restricted) in of_host {
         let names = names.clone();
         simulation = simulation.service_with(
             name,
-            move |builder| {
-                if knows_operator {
-                    builder.with_operators([id])
-                } else {
-                    builder
-                }
-            },
+            move |builder| builder.with_operators([named]),
             move |network| {
                 let names = names.clone();
                 async move {

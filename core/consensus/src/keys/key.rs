@@ -110,6 +110,11 @@ impl PublicKey {
         Digest::of("group id 3", &[&self.key, self.salt.as_bytes()]).into()
     }
 
+    /// Returns the key as a verifier, which is the group's verifier if the group has a write key.
+    pub(super) const fn verifier(&self) -> WriteVerifier {
+        WriteVerifier::from_bytes(self.key)
+    }
+
     pub(crate) fn verify(&self, message: &[u8], signature: &Signature) -> bool {
         let key = PeerId::from_bytes(self.key);
         key.verify(message, signature).is_ok()

@@ -1,8 +1,10 @@
 //! The keys of a group, and its id, which follows from them.
 
+mod admin;
 mod key;
 mod write_key;
 
+pub use admin::{AdminSession, MemberProof, OperatorKeys, OperatorProof};
 pub use key::GroupKey;
 pub(crate) use key::PublicKey;
 pub use write_key::{WriteAccess, WriteKey, WriteKeyMismatch, WriteVerifier};

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::links::{self, LinkId, Message, OpenLink, Registrations, Role};
-use super::{Creation, file, unlisted};
+use super::{AfterDelete, Creation, file, unlisted};
 use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
 use crate::discovery::Discovery;
@@ -30,7 +30,7 @@ pub(super) enum Event {
         Box<GroupSettings>,
         mpsc::UnboundedSender<inbox::Event>,
     ),
-    Delete(GroupId, oneshot::Sender<()>),
+    Delete(GroupId, AfterDelete, oneshot::Sender<()>),
     Opened(Box<Link<Registrations>>, Role),
     Message(LinkId, Message, OwnedSemaphorePermit),
     Closed(LinkId),
@@ -41,6 +41,8 @@ pub(super) enum Event {
 struct Group {
     worker: mpsc::UnboundedSender<inbox::Event>,
     deletions: Vec<oneshot::Sender<()>>,
+    /// Whether a pending deletion requires the worker to stop.
+    stops: bool,
 }
 
 pub(super) struct Host {
@@ -179,6 +181,9 @@ impl Host {
             for done in group.deletions.drain(..) {
                 let _ = done.send(());
             }
+            if !group.stops {
+                return;
+            }
         }
         let _ = group.worker.send(inbox::Event::Creation(output));
     }
@@ -221,14 +226,19 @@ impl driver::Host for Host {
                 Some(input)
             }
             Event::Join(group, settings, worker) => {
-                let deletions = Vec::new();
-                self.groups.insert(group, Group { worker, deletions });
+                let joined = Group {
+                    worker,
+                    deletions: Vec::new(),
+                    stops: false,
+                };
+                self.groups.insert(group, joined);
                 Some(Input::Join(group, settings))
             }
-            Event::Delete(group, done) => {
-                let deletions = &mut self.groups.get_mut(&group)?.deletions;
-                deletions.retain(|it| !it.is_closed());
-                deletions.push(done);
+            Event::Delete(group, after, done) => {
+                let joined = self.groups.get_mut(&group)?;
+                joined.stops |= after == AfterDelete::Stop;
+                joined.deletions.retain(|it| !it.is_closed());
+                joined.deletions.push(done);
                 Some(Input::Group(group, GroupInput::Delete))
             }
             Event::Opened(link, role) => self.opened(*link, role),

@@ -69,6 +69,15 @@ impl Setup {
     }
 }
 
+/// The behaviour of this node once the deletion that it has requested is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AfterDelete {
+    /// The group stops on this node.
+    Stop,
+    /// The node continues to wait for the group, which can now be created again.
+    KeepWaiting,
+}
+
 /// The unreachable bootstrap peers, each with the instant at which it was last heard.
 type Unreachable = Arc<Mutex<Vec<(String, Instant)>>>;
 
@@ -151,9 +160,9 @@ impl Creation {
 
     /// Deletes a group. The receiver completes when a quorum has stored the tombstone, and fails if
     /// the node leaves the group first.
-    pub(super) fn delete(&self, group: GroupId) -> oneshot::Receiver<()> {
+    pub(super) fn delete(&self, group: GroupId, after: AfterDelete) -> oneshot::Receiver<()> {
         let (done, receiver) = oneshot::channel();
-        self.push(Event::Delete(group, done));
+        self.push(Event::Delete(group, after, done));
         receiver
     }
 

@@ -177,13 +177,7 @@ impl NetworkBuilder {
             streams: streams.clone(),
             functions: functions.clone(),
         };
-        admin::start(
-            &tasks,
-            &connections,
-            inspected,
-            self.operators,
-            listeners.admin,
-        );
+        admin::start(&tasks, inspected, self.operators, listeners.admin);
         tasks.spawn(
             "announce addresses",
             discovery.clone().announce_addresses(endpoint.clone()),

@@ -8,8 +8,10 @@ use std::path::Path;
 use smalti::groups::Backup;
 use smalti::time::{Duration, WallTime};
 
+use super::credentials::explain;
 use super::plan::{candidate, find, leader};
 use super::progress::Progress;
+use super::target::Target;
 use super::{confirm, say};
 use crate::Failure;
 use crate::inspect::table::human_duration;
@@ -18,8 +20,7 @@ use crate::observer::Observer;
 /// How to go about it.
 #[derive(Clone, Copy)]
 pub(super) struct Wishes<'a> {
-    /// The group, as the user calls it.
-    pub(super) group: &'a str,
+    pub(super) target: &'a Target,
     pub(super) file: &'a Path,
     pub(super) dry_run: bool,
     pub(super) yes: bool,
@@ -29,7 +30,7 @@ pub(super) struct Wishes<'a> {
 pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<bool, Failure> {
     let Wishes {
         file,
-        group,
+        target,
         dry_run,
         ..
     } = wishes;
@@ -39,8 +40,8 @@ pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<
             "{shown} is there already, and is not overwritten: give another name"
         )));
     }
-    let report = observer.observe().await;
-    let group = find(&report, group).map_err(Failure::Impossible)?;
+    let report = target.observe(observer).await;
+    let group = find(&report, target.group()).map_err(Failure::Impossible)?;
     let (name, peer) = (&group.name, leader(group).map_err(Failure::Impossible)?);
     let short = peer.short();
     say(&format!(
@@ -51,12 +52,14 @@ pub(super) async fn take(observer: &mut Observer, wishes: Wishes<'_>) -> Result<
         return Ok(true);
     }
     let mut progress = Progress::new("received");
-    let taken = observer.network().backup(peer, group.id, |bytes| {
-        progress.update(bytes);
-    });
+    let taken = observer
+        .network()
+        .backup(peer, &target.credentials, |bytes| {
+            progress.update(bytes);
+        });
     let backup = taken
         .await
-        .map_err(|error| Failure::Impossible(format!("peer {short}: {error}")))?;
+        .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
     let bytes = backup.to_bytes();
     write(file, &bytes)
         .map_err(|error| Failure::Impossible(format!("{shown} cannot be written: {error}")))?;
@@ -88,7 +91,7 @@ fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
 pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Result<bool, Failure> {
     let Wishes {
         file,
-        group,
+        target,
         dry_run,
         yes,
     } = wishes;
@@ -97,8 +100,16 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
     };
     let bytes = std::fs::read(file).map_err(|error| unreadable(&error))?;
     let backup = Backup::from_bytes(&bytes).map_err(|error| unreadable(&error))?;
-    let report = observer.observe().await;
-    let group = find(&report, group).map_err(Failure::Impossible)?;
+    // Any peer can create a group with the right name, and would receive all data.
+    if backup.group() != target.group() && !target.is_pinned {
+        let (source, target) = (backup.group(), target.group());
+        return Err(Failure::Impossible(format!(
+            "the backup is of group {source}, but this name refers to group {target}; to restore \
+             into another group, pass its id or its secret"
+        )));
+    }
+    let report = target.observe(observer).await;
+    let group = find(&report, target.group()).map_err(Failure::Impossible)?;
     let name = &group.name;
     let peer = match (leader(group), candidate(group)) {
         (Err(_), Ok(peer)) if group.voters.is_empty() => {
@@ -121,10 +132,11 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
     }
     let mut progress = Progress::new("sent");
     let network = observer.network();
-    let put = network.restore(peer, group.id, &backup, |bytes| progress.update(bytes));
-    let short = peer.short();
+    let put = network.restore(peer, &target.credentials, &backup, |bytes| {
+        progress.update(bytes)
+    });
     put.await
-        .map_err(|error| Failure::Impossible(format!("peer {short}: {error}")))?;
+        .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
     say(&format!(
         "done: group {name} has it; members that are behind follow"
     ))?;

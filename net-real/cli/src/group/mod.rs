@@ -1,17 +1,23 @@
 //! `smalti group`: what an operator does about a group: says what would happen, asks, has members do it, and waits until it is done.
 
 mod backup;
+mod credentials;
 mod plan;
 mod progress;
+mod target;
 
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use smalti::groups::{Operation, OperationError, OperationRefused};
 use tokio::sync::oneshot;
 
+pub(crate) use self::credentials::CredentialArguments;
+use self::credentials::{Credentials, explain};
 pub(crate) use self::plan::Action;
 use self::plan::Plan;
+use self::target::Target;
 use crate::args::{GroupCommand, OperatorArguments};
 use crate::observer::{Observer, observe};
 use crate::{Failure, print, secret};
@@ -21,6 +27,9 @@ const DONE_WITHIN: Duration = Duration::from_secs(30);
 
 /// How often is looked whether it is done.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+const UNCHECKED_TICKETS: &str = "the group requires tickets, but the tickets of its members are \
+    not verified; pass the issuer's public key with --ticket-key, or pass --no-ticket-check";
 
 /// Gives whether it was done.
 pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
@@ -32,13 +41,24 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
         group,
         dry_run,
         yes,
+        credentials,
     } = arguments;
     let key = operator_key.or(operator_key_file);
     let key = key.as_deref().map(secret::derive_key);
+    let credentials = Credentials::new(credentials)?;
     observe(observer, key, async |observer| {
+        for ticket in &credentials.tickets {
+            let added = observer.network().discovery().add_ticket(ticket.clone());
+            let failed = |error| Failure::Impossible(format!("failed to add a ticket: {error}"));
+            added.await.map_err(failed)?;
+        }
+        let target = Target::find(observer, &group, &credentials).await?;
         if let Action::Backup(file) | Action::Restore(file) = &action {
+            if target.has_unchecked_tickets {
+                return Err(Failure::Impossible(UNCHECKED_TICKETS.to_owned()));
+            }
             let wishes = backup::Wishes {
-                group: &group,
+                target: &target,
                 file,
                 dry_run,
                 yes,
@@ -48,8 +68,16 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
                 _ => backup::put_back(observer, wishes).await,
             };
         }
-        let report = observer.observe().await;
-        let plan = Plan::new(&report, &group, &action).map_err(Failure::Impossible)?;
+        if target.has_unchecked_tickets {
+            eprintln!("warning: {UNCHECKED_TICKETS}");
+        }
+        let report = match action {
+            // Readers stop at the entry too. A false report gains nothing, because every peer that
+            // has stopped receives the command and checks it against its own state.
+            Action::Skip(_) => (observer.observe_group(target.group(), &target.claimants)).await,
+            _ => target.observe(observer).await,
+        };
+        let plan = Plan::new(&report, target.group(), &action).map_err(Failure::Impossible)?;
         say(&plan.effect)?;
         if dry_run {
             say("nothing was changed, as --dry-run says")?;
@@ -60,55 +88,69 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
             return Ok(false);
         }
         match plan.operation {
-            Operation::Skip(_) => skip(observer, &plan).await,
-            Operation::Delete => delete(observer, &plan).await,
-            _ => carry_out(observer, &plan).await,
+            Operation::Skip(_) => skip(observer, &target, &plan).await,
+            Operation::Delete => delete(observer, &target, &plan).await,
+            _ => carry_out(observer, &target, &plan).await,
         }
     })
     .await
 }
 
-/// Has members pass over an entry: first those that have stopped at it. Where one of them has not, no other is told: it would pass over what the others apply.
-async fn skip(observer: &Observer, plan: &Plan) -> Result<bool, Failure> {
-    for peer in &plan.peers {
-        let told = observer.operate(*peer, plan.group, plan.operation).await;
-        let peer = peer.short();
-        told.map_err(|error| Failure::Impossible(format!("peer {peer}: {error}")))?;
-        say(&format!("{peer} passes over it: start its node anew"))?;
+/// Sends a skip to every member that has stopped. Returns whether all of them have accepted it.
+async fn skip(observer: &Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
+    let (network, mut is_done) = (observer.network(), true);
+    let skips = plan.peers.iter().map(|peer| async move {
+        smalti::select! {
+            result = network.operate(*peer, &target.credentials, plan.operation) => {
+                result.map_err(|error| explain(*peer, &error))
+            },
+            () = observer.sleep(DONE_WITHIN) => Err(format!("peer {}: timed out", peer.short())),
+        }
+    });
+    for (peer, result) in plan.peers.iter().zip(join_all(skips).await) {
+        match result {
+            Ok(()) => say(&format!("{} will skip the entry; restart it", peer.short()))?,
+            Err(error) => {
+                eprintln!("error: {error}");
+                is_done = false;
+            }
+        }
     }
-    Ok(true)
+    Ok(is_done)
 }
 
 /// Deletes a group. The node replies once a quorum of its bootstrap peers has stored the deletion.
-async fn delete(observer: &Observer, plan: &Plan) -> Result<bool, Failure> {
-    let peer = plan.peers[0];
-    let deleted = observer.operate(peer, plan.group, plan.operation).await;
-    deleted.map_err(|error| Failure::Impossible(format!("peer {}: {error}", peer.short())))?;
-    say("done: the group is deleted; a node that opens it again creates an empty group")?;
+async fn delete(observer: &Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
+    let (network, peer) = (observer.network(), plan.peers[0]);
+    let deleted = network.operate(peer, &target.credentials, plan.operation);
+    (deleted.await).map_err(|error| Failure::Impossible(explain(peer, &error)))?;
+    say(
+        "done: the group is deleted; a node that opens it or is waiting for it creates an empty group",
+    )?;
     Ok(true)
 }
 
 /// Has the group do it. Gives whether it was done in time.
-async fn carry_out(observer: &mut Observer, plan: &Plan) -> Result<bool, Failure> {
+async fn carry_out(observer: &mut Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
     let mut is_begun = false;
     for _ in 0..DONE_WITHIN.as_millis() / LOOK_EVERY.as_millis() {
         // The leader removes a voter once it has missed it for some seconds, and forgets the order before.
         // A `resolve` is lost if the generation to keep is electing a leader.
         if !is_begun || matches!(plan.operation, Operation::Remove(_) | Operation::Resolve(_)) {
-            let (peer, group) = (plan.peers[0], plan.group);
-            match observer.operate(peer, group, plan.operation).await {
+            let (network, peer) = (observer.network(), plan.peers[0]);
+            match network
+                .operate(peer, &target.credentials, plan.operation)
+                .await
+            {
                 Ok(()) => is_begun = true,
                 // Members are certain of it a few seconds after it is seen from outside.
                 Err(OperationError::Refused(OperationRefused::HasQuorum)) => {}
                 Err(OperationError::Refused(OperationRefused::NoConflict)) if is_begun => {}
-                Err(error) => {
-                    let peer = peer.short();
-                    return Err(Failure::Impossible(format!("peer {peer}: {error}")));
-                }
+                Err(error) => return Err(Failure::Impossible(explain(peer, &error))),
             }
         }
         observer.sleep(LOOK_EVERY).await;
-        if let Some(outcome) = plan.outcome(&observer.observe().await) {
+        if let Some(outcome) = plan.outcome(&target.observe(observer).await) {
             say(&outcome)?;
             return Ok(true);
         }

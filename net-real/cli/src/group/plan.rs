@@ -39,7 +39,7 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Says why it cannot be done where it cannot.
-    pub(super) fn new(report: &Report, group: &str, action: &Action) -> Result<Self, String> {
+    pub(super) fn new(report: &Report, group: GroupId, action: &Action) -> Result<Self, String> {
         let group = find(report, group)?;
         let name = &group.name;
         let (peers, operation, effect) = match action {
@@ -133,17 +133,15 @@ impl Plan {
             }
             Action::Resolve(keep) => resolve(group, keep)?,
             Action::Skip(entry) => {
-                if group.members.iter().all(|it| it.role != "stopped") {
+                let stopped = group.members.iter().filter(|it| it.role == "stopped");
+                let told: Vec<PeerId> = stopped.map(|it| it.peer).collect();
+                if told.is_empty() {
                     return Err(format!("group {name} has stopped on no peer that answers"));
                 }
-                // Once a majority has stopped, the others wait before the entry.
-                let mut told: Vec<_> = group.members.iter().filter(|it| !it.online).collect();
-                told.sort_by_key(|it| it.role != "stopped");
-                let told: Vec<PeerId> = told.into_iter().map(|it| it.peer).collect();
                 let effect = format!(
-                    "{} pass over entry {entry} of group {name} from their next start on.\n\
-                     The commands in it are refused: none of them was acknowledged.\n\
-                     Do this only if the state machine panics at this entry on every node. Nodes that do not answer now stop there again.",
+                    "{} will skip entry {entry} of group {name} after a restart. The commands in the entry are rejected.\n\
+                     Continue only if the state machine panics at this entry on every node.\n\
+                     Other members stop at the entry when they reach it. Run this command again for them.",
                     list(&told)
                 );
                 (told, Operation::Skip(*entry), effect)
@@ -181,8 +179,6 @@ impl Plan {
         is_done.then(|| format!("done: {leader} leads group {name}; its voters are {voters}"))
     }
 }
-
-const HINT: &str = "Start an application that opens the group, also before `create` or `restore`.";
 
 /// Returns the members that wait for a quorum of another generation.
 fn stranded(group: &Group) -> Vec<PeerId> {
@@ -254,35 +250,10 @@ pub(super) fn candidate(group: &Group) -> Result<PeerId, String> {
     })
 }
 
-/// The group of this name, or whose id begins so.
-pub(super) fn find<'a>(report: &'a Report, wanted: &str) -> Result<&'a Group, String> {
-    let named = |group: &&Group| group.name == wanted;
-    let begins = |group: &&Group| !wanted.is_empty() && group.id.to_string().starts_with(wanted);
-    let mut found: Vec<&Group> = report.groups.iter().filter(named).collect();
-    if found.is_empty() {
-        found = report.groups.iter().filter(begins).collect();
-    }
-    match found[..] {
-        [group] => Ok(group),
-        [] => {
-            let names: Vec<&str> = report.groups.iter().map(|it| it.name.as_str()).collect();
-            Err(match names.is_empty() {
-                true => {
-                    format!(
-                        "there is no group '{wanted}': no reachable peer has opened a group. {HINT}"
-                    )
-                }
-                false => format!("there is no group '{wanted}', only {}", names.join(", ")),
-            })
-        }
-        _ => {
-            let ids: Vec<String> = found.iter().map(|it| it.id.short()).collect();
-            let ids = ids.join(", ");
-            Err(format!(
-                "several groups are called '{wanted}': give the id of one, {ids}"
-            ))
-        }
-    }
+/// Returns the group with this id.
+pub(super) fn find(report: &Report, id: GroupId) -> Result<&Group, String> {
+    let group = report.groups.iter().find(|it| it.id == id);
+    group.ok_or_else(|| format!("no member of group {} is reachable", id.short()))
 }
 
 /// Returns the voter whose name is `wanted`, or whose id starts with it.
@@ -310,13 +281,14 @@ mod tests {
     use super::*;
     use crate::observer::{Member, Peer};
 
-    const NAMES: [&str; 3] = ["prices", "orders", "orders"];
+    const PRICES: GroupId = GroupId::from_bytes([16; 32]);
+    const NAMES: [&str; 2] = ["prices", "orders"];
 
     fn peer(byte: u8) -> PeerId {
         PeerId::from_bytes([byte; 32])
     }
 
-    /// Three groups whose voters are peers 1, 2 and 3. 3 does not answer, and 2 leads where there is a quorum.
+    /// Two groups whose voters are peers 1, 2 and 3. 3 does not answer, and 2 leads where there is a quorum.
     fn report(has_quorum: bool) -> Report {
         let of = |byte: u8| Peer {
             id: peer(byte),
@@ -369,7 +341,7 @@ mod tests {
             (true, Action::Remove("0303".to_owned()), removes, true),
             (false, Action::Recover, Operation::Recover, true),
         ] {
-            let plan = Plan::new(&report(has_quorum), "prices", &action).unwrap();
+            let plan = Plan::new(&report(has_quorum), PRICES, &action).unwrap();
             assert_eq!(plan.peers, [peer(2)]);
             assert_eq!(plan.operation, operation);
             assert_eq!(plan.is_dangerous, is_dangerous);
@@ -390,7 +362,7 @@ mod tests {
     fn recover_contacts_the_members_of_an_earlier_generation() {
         let mut before = report(true);
         before.groups[0].members[0].stranded = true;
-        let plan = Plan::new(&before, "prices", &Action::Recover).unwrap();
+        let plan = Plan::new(&before, PRICES, &Action::Recover).unwrap();
         assert_eq!(plan.peers, [peer(1)]);
         assert!(plan.outcome(&before).is_none() && plan.outcome(&report(true)).is_some());
     }
@@ -398,7 +370,7 @@ mod tests {
     #[test]
     fn either_generation_of_a_conflict_can_be_kept() {
         let plan = |report: &Report, keep: &str| {
-            Plan::new(report, "prices", &Action::Resolve(keep.to_owned()))
+            Plan::new(report, PRICES, &Action::Resolve(keep.to_owned()))
         };
         let mut during = report(true);
         assert!(plan(&during, "ab").unwrap_err().contains("no leader"));
@@ -425,48 +397,24 @@ mod tests {
     #[test]
     fn what_cannot_be_done_is_said() {
         let remove = |voter: &str| Action::Remove(voter.to_owned());
-        for (has_quorum, group, action, expected) in [
+        for (has_quorum, action, expected) in [
+            (true, Action::Recover, "group prices has its quorum"),
+            (false, Action::Transfer, "group prices has no leader"),
+            (false, remove("03"), "group prices has no leader"),
             (
                 true,
-                "price",
-                Action::Transfer,
-                "there is no group 'price', only prices, orders, orders",
-            ),
-            (
-                true,
-                "orders",
-                Action::Transfer,
-                "several groups are called 'orders'",
-            ),
-            (true, "1212", Action::Recover, "group orders has its quorum"),
-            (
-                false,
-                "prices",
-                Action::Transfer,
-                "group prices has no leader",
-            ),
-            (false, "prices", remove("03"), "group prices has no leader"),
-            (
-                true,
-                "prices",
                 remove("04"),
                 "no voter of group prices is called '04'",
             ),
+            (true, remove(""), "no voter of group prices is called ''"),
             (
                 true,
-                "prices",
-                remove(""),
-                "no voter of group prices is called ''",
-            ),
-            (
-                true,
-                "prices",
                 remove("0"),
                 "several voters of group prices begin with '0'",
             ),
-            (true, "prices", remove("01"), "peer 0101010101 answers"),
+            (true, remove("01"), "peer 0101010101 answers"),
         ] {
-            let why = Plan::new(&report(has_quorum), group, &action).unwrap_err();
+            let why = Plan::new(&report(has_quorum), PRICES, &action).unwrap_err();
             assert!(why.contains(expected), "{why}");
         }
     }

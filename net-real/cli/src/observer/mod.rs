@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, PeerEntry};
-use smalti::groups::{Operation, OperationError};
 use smalti::network::{Inspection, LinkError};
 use smalti::runtime::{Clock, DialError, EndpointConfig, Transport};
 use smalti::time::{Duration, Instant, WallTime};
@@ -17,7 +16,7 @@ use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::report::{Answers, Names};
+use self::report::{Answers, Names, printable};
 pub(crate) use self::report::{Function, Group, Member, Peer, Report, Stream};
 #[cfg(test)]
 pub(crate) use self::report::{Reason, Unread};
@@ -50,6 +49,13 @@ pub(crate) struct Observer {
     /// Whether the network came to rest.
     has_settled: bool,
     latest: Asked,
+}
+
+/// A peer's unauthenticated report that it is a member of a group.
+pub(crate) struct Claim {
+    pub(crate) peer: PeerId,
+    pub(crate) group: GroupId,
+    pub(crate) name: String,
 }
 
 /// What peers said the last time.
@@ -129,8 +135,39 @@ impl Observer {
 
     /// How the network stands. Rates are taken since the last time that peers were asked, or since the observer joined.
     pub(crate) async fn observe(&mut self) -> Report {
+        self.report(|_, _| true).await
+    }
+
+    /// Returns a report whose only group is `group`, as the peers in `trusted` describe it.
+    pub(crate) async fn observe_group(
+        &mut self,
+        group: GroupId,
+        trusted: &BTreeSet<PeerId>,
+    ) -> Report {
+        self.report(|peer, id| id == group && trusted.contains(&peer))
+            .await
+    }
+
+    /// Inspects all peers, and returns the memberships that they report.
+    pub(crate) async fn claims(&mut self) -> Vec<Claim> {
+        self.latest = ask(&self.network, &self.runtime, Some(&self.latest)).await;
+        let claims = self.latest.answers.iter().flat_map(|(peer, answer)| {
+            answer.groups.iter().map(|it| Claim {
+                peer: *peer,
+                group: it.group,
+                name: printable(&it.name),
+            })
+        });
+        claims.collect()
+    }
+
+    /// Inspects all peers, and ignores the group reports for which `is_included` returns `false`.
+    async fn report(&mut self, is_included: impl Fn(PeerId, GroupId) -> bool) -> Report {
         let now = ask(&self.network, &self.runtime, Some(&self.latest)).await;
-        let before = std::mem::replace(&mut self.latest, now);
+        let mut before = std::mem::replace(&mut self.latest, now);
+        for (peer, answer) in before.answers.iter_mut().chain(&mut self.latest.answers) {
+            answer.groups.retain(|it| is_included(*peer, it.group));
+        }
         let now = &self.latest;
         let answers = Answers {
             first: &before.answers,
@@ -140,16 +177,6 @@ impl Observer {
         let names = Names::new(&self.names, now.answers.values());
         let (wall, settled) = (self.runtime.wall(), self.has_settled);
         Report::new(&self.network, &now.catalog, &answers, &names, wall, settled)
-    }
-
-    /// Has a peer do something with one of its groups.
-    pub(crate) async fn operate(
-        &self,
-        peer: PeerId,
-        group: GroupId,
-        operation: Operation,
-    ) -> Result<(), OperationError> {
-        self.network.operate(peer, group, operation).await
     }
 
     /// The observer's node.

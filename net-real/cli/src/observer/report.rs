@@ -202,7 +202,7 @@ impl Names {
 }
 
 /// A peer's words, without what a terminal would obey.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     text.chars().filter(|char| !char.is_control()).collect()
 }
 

@@ -391,7 +391,7 @@ async fn seen(events: &mut smalti::discovery::Events, peer: PeerId, comes: bool)
     }
 }
 
-async fn bounded(future: impl Future<Output = ()>) {
+pub(crate) async fn bounded(future: impl Future<Output = ()>) {
     let bounded = tokio::time::timeout(Duration::from_secs(20), future).await;
     bounded.expect("it takes too long");
 }

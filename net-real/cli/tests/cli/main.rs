@@ -1,6 +1,7 @@
 //! Tests that run the `smalti` binary on loopback.
 #![cfg(unix)]
 
+mod authorization;
 mod command;
 mod dashboard;
 mod flood;

@@ -1,0 +1,157 @@
+//! The credentials that admin commands require.
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
+use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey};
+
+use super::Groups;
+use crate::tickets::{Gate, TicketValidator, Validators};
+
+/// How long a peer has to present valid tickets. A rejection is not final before this timeout,
+/// because a ticket that the peer has just added may not have been announced yet.
+const TICKET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A group id with the keys that authorize [admin commands](crate::Network::operate) on the group.
+///
+/// A node that [names no operators](crate::NetworkBuilder::with_operators) requires the same proofs
+/// from an operator as from a writer: the group key, the write key if the group has one, and the
+/// group's tickets. The keys are never sent, and their proofs are valid on one connection only.
+/// The tickets are those [added](crate::discovery::Discovery::add_ticket) to the calling node.
+///
+/// In return, the peer must prove that it is a writer of the group. If the credentials contain
+/// keys, the group must have those keys.
+///
+/// If the calling node has joined the group, its own keys and ticket validators are used unless
+/// others are set here. For a collection, use `CollectionConfig::credentials`.
+///
+/// # Examples
+/// ```
+/// # use smalti_core as smalti;
+/// use smalti::groups::{GroupCredentials, GroupKey, Operation, OperationError};
+/// use smalti::{Network, PeerId};
+///
+/// async fn transfer(node: &Network, leader: PeerId, key: GroupKey) -> Result<(), OperationError> {
+///     let credentials = GroupCredentials::new(key.group_id(None)).with_key(key);
+///     node.operate(leader, credentials, Operation::TransferLeadership).await
+/// }
+/// ```
+#[derive(Clone, Debug)]
+pub struct GroupCredentials {
+    group: GroupId,
+    keys: OperatorKeys,
+    validators: Validators,
+}
+
+impl GroupCredentials {
+    /// Creates credentials without keys, which suffice for a named operator and for a writer that
+    /// has joined the group.
+    #[must_use]
+    pub fn new(group: GroupId) -> Self {
+        Self::from_parts(group, OperatorKeys::default(), Validators::default())
+    }
+
+    pub(crate) const fn from_parts(
+        group: GroupId,
+        keys: OperatorKeys,
+        validators: Validators,
+    ) -> Self {
+        Self {
+            group,
+            keys,
+            validators,
+        }
+    }
+
+    /// Adds a group key. If there are several keys, one of them must be the key of the group.
+    #[must_use]
+    pub fn with_key(mut self, key: GroupKey) -> Self {
+        self.keys.candidates.push(key);
+        self.keys.is_secret = true;
+        self
+    }
+
+    /// Sets the write key of the group.
+    #[must_use]
+    pub fn with_write_key(mut self, key: WriteKey) -> Self {
+        self.keys.write_key = Some(key);
+        self
+    }
+
+    /// Requires the peer to present a ticket that `validator` accepts.
+    ///
+    /// Set this for a group that requires tickets. Otherwise, a peer that has the keys but no
+    /// ticket can pose as a member.
+    #[must_use]
+    pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
+        self.validators.push(validator);
+        self
+    }
+
+    /// Returns the id of the group.
+    #[must_use]
+    pub const fn group(&self) -> GroupId {
+        self.group
+    }
+}
+
+impl From<GroupId> for GroupCredentials {
+    fn from(group: GroupId) -> Self {
+        Self::new(group)
+    }
+}
+
+impl From<&Self> for GroupCredentials {
+    fn from(credentials: &Self) -> Self {
+        credentials.clone()
+    }
+}
+
+/// The keys with which this node has joined a group, and the group's ticket gate.
+#[derive(Clone)]
+pub(crate) struct Keyring {
+    pub(crate) key: GroupKey,
+    pub(crate) access: WriteAccess,
+    pub(crate) gate: Option<Gate>,
+}
+
+impl Keyring {
+    pub(super) const fn may_write(&self) -> bool {
+        self.access.may_write()
+    }
+}
+
+impl Groups {
+    /// Returns the keys to prove and the gate for the peer's tickets. If this node has joined the
+    /// group, its own keys and gate replace those that `credentials` lack.
+    pub(crate) fn complete(&self, credentials: GroupCredentials) -> (OperatorKeys, Option<Gate>) {
+        let GroupCredentials {
+            group,
+            mut keys,
+            validators,
+        } = credentials;
+        let gate = self.0.gates.open(group.short(), validators);
+        let Some(own) = self.keyring(group) else {
+            return (keys, gate);
+        };
+        if keys.candidates.is_empty() {
+            keys.candidates.push(own.key);
+        }
+        if let WriteAccess::Writer(key) = own.access {
+            keys.write_key.get_or_insert(key);
+        }
+        (keys, gate.or(own.gate))
+    }
+
+    /// Returns whether `gate` admits `peer` within [`TICKET_TIMEOUT`], or `true` without a gate.
+    pub(crate) async fn has_tickets(&self, gate: Option<&Gate>, peer: PeerId) -> bool {
+        let Some(gate) = gate else { return true };
+        gate.want(&peer);
+        let mut decisions = gate.decisions();
+        let admitted = async {
+            let admitted = decisions.wait_for(|it| it.get(&peer) == Some(&true));
+            admitted.await.is_ok()
+        };
+        let admitted = (self.0.tasks).timeout(TICKET_TIMEOUT, "admin tickets", admitted);
+        admitted.await == Some(true)
+    }
+}

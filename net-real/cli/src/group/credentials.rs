@@ -1,0 +1,194 @@
+//! The options with which `smalti group` proves its access to a group and verifies the members.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use smalti::collections::CollectionConfig;
+use smalti::groups::{GroupCredentials, GroupKey, OperationError, OperationRefused, WriteKey};
+use smalti::tickets::{Jwt, Ticket, Token, VerifyingKey};
+use smalti::{GroupId, PeerId};
+
+use crate::{Failure, secret};
+
+#[derive(Debug, Args)]
+pub(crate) struct CredentialArguments {
+    /// Set the group key, or the secret of the collection
+    ///
+    /// Pass the string that the application passes to `GroupKey::new`, or the key as 64
+    /// hexadecimal digits. Other users of this machine can read the command line, so prefer the
+    /// environment variable or a file.
+    #[arg(
+        long,
+        env = "SMALTI_GROUP_SECRET",
+        hide_env_values = true,
+        value_name = "SECRET"
+    )]
+    #[arg(value_parser = secret::parse)]
+    group_secret: Option<String>,
+
+    /// Read the group secret from a file
+    #[arg(long, env = "SMALTI_GROUP_SECRET_FILE", value_name = "FILE")]
+    #[arg(value_parser = secret::read_file, conflicts_with = "group_secret")]
+    group_secret_file: Option<String>,
+
+    /// Set the write key of the group or collection
+    ///
+    /// Pass the string that the application passes to `WriteKey::new`, or the key as 64
+    /// hexadecimal digits.
+    #[arg(
+        long,
+        env = "SMALTI_WRITE_KEY",
+        hide_env_values = true,
+        value_name = "SECRET"
+    )]
+    #[arg(value_parser = secret::parse)]
+    write_key: Option<String>,
+
+    /// Read the write key from a file
+    #[arg(long, env = "SMALTI_WRITE_KEY_FILE", value_name = "FILE")]
+    #[arg(value_parser = secret::read_file, conflicts_with = "write_key")]
+    write_key_file: Option<String>,
+
+    /// Set the collection's name or store id [default: as reported]
+    ///
+    /// The key of a collection is derived from its name. This option is required only if the
+    /// nodes cannot report the name, because the application uses a raw id or a very long name.
+    #[arg(long, env = "SMALTI_COLLECTION", value_name = "NAME")]
+    collection: Option<String>,
+
+    /// Present this JWT to the members; may be repeated
+    ///
+    /// Issue the token for the id of --operator-key.
+    #[arg(
+        long,
+        env = "SMALTI_TICKET",
+        hide_env_values = true,
+        value_name = "TOKEN"
+    )]
+    #[arg(value_parser = secret::parse)]
+    ticket: Vec<String>,
+
+    /// Read a JWT from a file; may be repeated
+    #[arg(long, env = "SMALTI_TICKET_FILE", value_name = "FILE")]
+    #[arg(value_parser = secret::read_file)]
+    ticket_file: Vec<String>,
+
+    /// Verify the members' JWTs with this public key (PEM)
+    #[arg(long, env = "SMALTI_TICKET_KEY", value_name = "FILE")]
+    ticket_key: Option<PathBuf>,
+
+    /// Require this issuer in the members' JWTs
+    #[arg(
+        long,
+        env = "SMALTI_TICKET_ISSUER",
+        value_name = "NAME",
+        requires = "ticket_key"
+    )]
+    ticket_issuer: Option<String>,
+
+    /// Require this audience in the members' JWTs
+    #[arg(
+        long,
+        env = "SMALTI_TICKET_AUDIENCE",
+        value_name = "NAME",
+        requires = "ticket_key"
+    )]
+    ticket_audience: Option<String>,
+
+    /// Trust members without verifying their tickets
+    ///
+    /// Use this option if --ticket-key cannot verify the group's tickets. A node that has the
+    /// group's keys but no ticket can then receive the command, including a backup.
+    #[arg(long, env = "SMALTI_NO_TICKET_CHECK", conflicts_with = "ticket_key")]
+    no_ticket_check: bool,
+}
+
+/// The parsed [`CredentialArguments`].
+pub(super) struct Credentials {
+    secret: Option<GroupKey>,
+    write_key: Option<WriteKey>,
+    collection: Option<String>,
+    pub(super) tickets: Vec<Ticket>,
+    validator: Option<Jwt>,
+    no_ticket_check: bool,
+}
+
+impl Credentials {
+    pub(super) fn new(arguments: CredentialArguments) -> Result<Self, Failure> {
+        let tokens = arguments.ticket.iter().chain(&arguments.ticket_file);
+        let tickets = tokens.map(|token| Token::ticket(token));
+        let tickets = tickets
+            .collect::<Result<_, _>>()
+            .map_err(|error| Failure::Impossible(format!("invalid ticket: {error}")))?;
+        let mut validator = None;
+        if let Some(path) = &arguments.ticket_key {
+            let unusable = |error: &dyn std::error::Error| {
+                Failure::Impossible(format!("failed to read {}: {error}", path.display()))
+            };
+            let pem = std::fs::read_to_string(path).map_err(|error| unusable(&error))?;
+            let key = VerifyingKey::from_pem(&pem).map_err(|error| unusable(&error))?;
+            let issuers = arguments.ticket_issuer.iter();
+            let jwt = issuers.fold(Jwt::with_key(key), Jwt::allow_issuer);
+            validator = Some((arguments.ticket_audience.iter()).fold(jwt, Jwt::allow_audience));
+        }
+        let secret = arguments.group_secret.or(arguments.group_secret_file);
+        let write_key = arguments.write_key.or(arguments.write_key_file);
+        Ok(Self {
+            secret: secret.as_deref().map(GroupKey::new),
+            write_key: write_key.as_deref().map(WriteKey::new),
+            collection: arguments.collection,
+            tickets,
+            validator,
+            no_ticket_check: arguments.no_ticket_check,
+        })
+    }
+
+    /// Returns whether the user has passed a key, which no group of an impostor can match.
+    pub(super) const fn has_keys(&self) -> bool {
+        self.secret.is_some() || self.write_key.is_some()
+    }
+
+    /// Returns whether the user has either enabled or declined the check of the members' tickets.
+    pub(super) const fn covers_tickets(&self) -> bool {
+        self.validator.is_some() || self.no_ticket_check
+    }
+
+    /// Returns the credentials for `group`, which is a plain group or the collection `name`.
+    pub(super) fn of(&self, group: GroupId, name: &str) -> GroupCredentials {
+        let mut config = CollectionConfig::default();
+        if let Some(secret) = &self.secret {
+            config = config.with_secret(secret.clone());
+        }
+        if let Some(key) = &self.write_key {
+            config = config.with_write_secret(key.clone());
+        }
+        if let Some(validator) = &self.validator {
+            config = config.require_ticket(validator.clone());
+        }
+        let credentials = config.credentials(self.collection.as_deref().unwrap_or(name), group);
+        match &self.secret {
+            Some(key) => credentials.with_key(key.clone()),
+            None => credentials,
+        }
+    }
+}
+
+/// Describes the failure of a request to `peer`, and names the option that can fix it.
+pub(super) fn explain(peer: PeerId, error: &OperationError) -> String {
+    let remedy = match error {
+        OperationError::Refused(OperationRefused::NotAnOperator) => {
+            "; pass an operator's key with --operator-key-file"
+        }
+        OperationError::Refused(OperationRefused::MissingGroupKey) => {
+            "; pass the secret of the group or collection with --group-secret-file"
+        }
+        OperationError::Refused(OperationRefused::MissingWriteKey) => {
+            "; pass it with --write-key-file"
+        }
+        OperationError::Refused(OperationRefused::MissingTicket) => {
+            "; pass it with --ticket-file, and the key of its holder with --operator-key-file"
+        }
+        _ => "",
+    };
+    format!("peer {}: {error}{remedy}", peer.short())
+}

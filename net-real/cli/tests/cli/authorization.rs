@@ -1,0 +1,177 @@
+//! The credentials that `smalti group` presents, and the proofs that it requires from members.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use smalti::collections::{CollectionConfig, Map};
+use smalti::groups::{GroupKey, Storage, WriteKey};
+use smalti::tickets::{Jwt, JwtTicketBuilder, SigningKey, Ticket};
+use smalti::{Network, NetworkBuilder, PeerId, SecretKey};
+
+use crate::command::{LISTEN, Scratch, bounded, smalti};
+
+const NETWORK: &str = "authorization";
+const OPERATOR: &str = "the key of the operator, which is long enough";
+
+fn node() -> NetworkBuilder {
+    let builder = Network::builder(NETWORK).no_auto_bootstrap();
+    builder.with_addresses([LISTEN[1].parse().unwrap()])
+}
+
+fn issuer() -> SigningKey {
+    SigningKey::ed_dsa(SecretKey::from("issuer"))
+}
+
+fn staff() -> Jwt {
+    Jwt::with_key(issuer().verifying_key()).allow_audience("shop")
+}
+
+fn ticket(holder: PeerId) -> Ticket {
+    JwtTicketBuilder::new(issuer())
+        .audience("shop")
+        .build(&holder)
+}
+
+/// Runs `smalti group` in a scratch directory, which contains `token` and `issuer.pub`.
+struct Operator {
+    directory: Scratch,
+    bootstrap: String,
+}
+
+impl Operator {
+    fn new(test: &str, bootstrap: &Network) -> Self {
+        let directory = Scratch::new(test);
+        std::fs::create_dir_all(&directory.0).unwrap();
+        let token = ticket(SecretKey::from(OPERATOR).peer_id()).data;
+        std::fs::write(directory.0.join("token"), token).unwrap();
+        let key = issuer().verifying_key().to_pem().unwrap();
+        std::fs::write(directory.0.join("issuer.pub"), key).unwrap();
+        Self {
+            directory,
+            bootstrap: bootstrap.local().addr().to_string(),
+        }
+    }
+
+    async fn expect(&self, arguments: &str, code: i32, expected: &str) {
+        let output = tokio::process::Command::from(smalti(&["group"]))
+            .args(arguments.split(' '))
+            .args(["-n", NETWORK, "-b", &self.bootstrap, "--yes"])
+            .args(LISTEN)
+            .env("SMALTI_OPERATOR_KEY", OPERATOR)
+            .current_dir(&self.directory.0)
+            .output();
+        let output = output.await.unwrap();
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        let is_expected = output.status.code() == Some(code) && printed.contains(expected);
+        assert!(is_expected, "{arguments}: {printed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_names_the_missing_key() {
+    let node = node().build().await.unwrap();
+    let operator = Operator::new("missing-key", &node);
+    let (secret, write_key) = ("07".repeat(32), "08".repeat(32));
+    std::fs::write(operator.directory.0.join("secret"), format!("{secret}\n")).unwrap();
+    let _open = Map::<u8, u8>::online_writer(&node, "open").await.unwrap();
+    let config = CollectionConfig::default()
+        .with_secret(GroupKey::new(&secret))
+        .with_write_secret(WriteKey::new(&write_key));
+    let closed = Map::<u8, u8>::online_writer_with_config(&node, "closed", config);
+    let _closed = closed.await.unwrap();
+    let plain = node.groups().with_key(GroupKey::new(&secret));
+    let plain = plain.with_name("plain").join().await.unwrap();
+    plain.when().online().await;
+
+    operator.expect("backup open 1", 0, "done").await;
+    let command = "backup plain 2 --group-secret-file secret";
+    operator.expect(command, 0, "done").await;
+    operator.expect("delete closed", 1, "--group-secret").await;
+    let command = "delete closed --group-secret-file secret";
+    operator.expect(command, 1, "--write-key").await;
+    let command = format!("{command} --write-key {write_key}");
+    operator.expect(&command, 0, "is deleted").await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_false_leader_receives_no_backup() {
+    let (owner, impostor) = (node().build().await.unwrap(), node().build().await.unwrap());
+    let own = ticket(owner.local().id());
+    owner.discovery().add_ticket(own).await.unwrap();
+    let config = CollectionConfig::default().require_ticket(staff());
+    let real = Map::<u8, u8>::online_writer_with_config(&owner, "prices", config);
+    let real = real.await.unwrap();
+    real.insert(1, 1).await.unwrap();
+    // The impostor knows the key, has no ticket, and reports a longer log.
+    let fake = Map::<u8, u8>::online_writer(&impostor, "prices")
+        .await
+        .unwrap();
+    for value in 0..50 {
+        fake.insert(2, value).await.unwrap();
+    }
+    let synced = impostor.discovery().sync_with(owner.local().addr());
+    synced.await.unwrap();
+
+    let operator = Operator::new("false-leader", &owner);
+    let command = "backup prices file --ticket-file token";
+    operator.expect(command, 1, "--ticket-key").await;
+    let options = "--ticket-file token --ticket-key issuer.pub --ticket-audience shop";
+    let command = format!("backup prices file {options}");
+    operator.expect(&command, 0, "ignoring the report").await;
+    real.insert(1, 2).await.unwrap();
+    let command = format!("restore prices file {options}");
+    operator.expect(&command, 0, "done").await;
+    assert_eq!(real.strong().await.unwrap().get(&1), Some(&1));
+    assert_eq!(fake.get(&1), None);
+    owner.shutdown().await;
+    impostor.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_with_the_same_name_receives_no_backup() {
+    let node = node().build().await.unwrap();
+    let operator = Operator::new("same-name", &node);
+    let secret = "07".repeat(32);
+    let config = CollectionConfig::default().with_secret(GroupKey::new(&secret));
+    let real = Map::<u8, u8>::online_writer_with_config(&node, "prices", config);
+    let real = real.await.unwrap();
+    real.insert(1, 1).await.unwrap();
+    let fake = Map::<u8, u8>::online_writer(&node, "prices").await.unwrap();
+
+    let with_secret = |command: &str| format!("{command} prices file --group-secret {secret}");
+    operator.expect(&with_secret("backup"), 0, "done").await;
+    let restore = "restore prices file";
+    operator.expect(restore, 1, "several groups").await;
+    real.delete().await.unwrap();
+    operator.expect(restore, 1, "the backup is of group").await;
+    operator
+        .expect(&with_secret("restore"), 1, "no writer")
+        .await;
+    assert_eq!(fake.get(&1), None);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delete_frees_a_group_whose_creator_had_no_ticket_and_is_gone() {
+    let disks = Scratch::new("departed-creator-disks");
+    let member = node().with_data_dir(disks.0.join("member"));
+    let member = member.build().await.unwrap();
+    let guest = node().with_data_dir(disks.0.join("guest"));
+    let guest = guest.with_bootstrap(member.local().addr());
+    let guest = guest.build().await.unwrap();
+    let config = CollectionConfig::default().with_storage(Storage::Durable);
+    let first = Map::<u8, u8>::online_writer_with_config(&guest, "prices", config.clone());
+    let _first = first.await.unwrap();
+    guest.shutdown().await;
+
+    let own = ticket(member.local().id());
+    member.discovery().add_ticket(own).await.unwrap();
+    let map = Map::<u8, u8>::writer_with_config(&member, "prices", config.require_ticket(staff()));
+    let map = map.await.unwrap();
+    let operator = Operator::new("departed-creator", &member);
+    operator.expect("delete prices", 1, "--ticket-file").await;
+    assert!(!map.status().is_online);
+    let command = "delete prices --ticket-file token";
+    operator.expect(command, 0, "is deleted").await;
+    bounded(async { map.online().await.unwrap() }).await;
+    member.shutdown().await;
+}

@@ -1,0 +1,333 @@
+//! Admin commands grant no rights beyond those of a writer, and nodes prove their membership.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use smalti_base::id::{GroupId, PeerId};
+use smalti_base::unique_id;
+use smalti_consensus::keys::{AdminSession, MemberProof, OperatorKeys, OperatorProof, WriteAccess};
+use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::groups::{
+    Cursor, GroupCredentials, GroupKey, Index, Operation, OperationError, OperationRefused,
+    Storage, WriteKey,
+};
+use smalti_core::tickets::{
+    Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
+};
+use smalti_core::{Network, NetworkBuilder};
+use smalti_sim::{AppResult, Simulation};
+use tokio::time::{sleep, timeout};
+
+const KEY: GroupKey = GroupKey::from_bytes([7; 32]);
+const WRITE_KEY: WriteKey = WriteKey::from_bytes([8; 32]);
+const OTHER_KEY: GroupKey = GroupKey::from_bytes([9; 32]);
+const OTHER_WRITE_KEY: WriteKey = WriteKey::from_bytes([9; 32]);
+
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+struct Staff;
+
+impl TicketValidator for Staff {
+    fn class(&self) -> TicketClass {
+        unique_id!("staff")
+    }
+
+    fn validate(&self, _: &[u8], _: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
+        Ok(Expiration::Never)
+    }
+}
+
+async fn add_ticket(network: &Network) -> AppResult {
+    let ticket = Ticket::new(Staff.class(), vec![1]);
+    Ok(network.discovery().add_ticket(ticket).await?)
+}
+
+fn closed(builder: NetworkBuilder) -> NetworkBuilder {
+    let builder = builder.with_network_secret("the secret of the whole network");
+    builder.with_data_dir("data")
+}
+
+fn durable() -> CollectionConfig {
+    CollectionConfig::default().with_storage(Storage::Durable)
+}
+
+/// The configuration of a collection that has a secret and a write key, and requires tickets.
+fn protected() -> CollectionConfig {
+    let config = durable().with_secret(KEY).with_write_secret(WRITE_KEY);
+    config.require_ticket(Staff)
+}
+
+async fn member(network: Network) -> AppResult {
+    add_ticket(&network).await?;
+    let map = Map::<u8, u8>::online_writer_with_config(&network, "prices", protected()).await?;
+    map.insert(1, 2).await?;
+    std::future::pending().await
+}
+
+/// Waits until `peer` reports a group, and returns its id.
+async fn group_of(network: &Network, peer: PeerId) -> GroupId {
+    loop {
+        sleep(secs(1)).await;
+        let inspection = network.inspect(peer).await;
+        if let Some(report) = inspection.iter().flat_map(|it| &it.groups).next() {
+            return report.group;
+        }
+    }
+}
+
+#[test]
+fn every_command_requires_all_proofs_of_a_writer() {
+    let simulation = Simulation::new(1).service_with("a", closed, member);
+    let a = simulation.peer_id("a");
+    let operator = move |network: Network| async move {
+        sleep(secs(60)).await;
+        let group = group_of(&network, a).await;
+        let credentials = |config: CollectionConfig| config.credentials("prices", group);
+        add_ticket(&network).await?;
+        let backup = network.backup(a, credentials(protected()), |_| {}).await?;
+        network
+            .restore(a, credentials(protected()), &backup, |_| {})
+            .await?;
+
+        let ticket = Ticket::new(Staff.class(), vec![1]);
+        network.discovery().remove_ticket(&ticket).await?;
+        sleep(secs(5)).await;
+        let reader = || durable().with_secret(KEY);
+        for (credentials, why) in [
+            (group.into(), OperationRefused::MissingGroupKey),
+            (credentials(durable()), OperationRefused::MissingGroupKey),
+            (
+                credentials(protected().with_secret(OTHER_KEY)),
+                OperationRefused::MissingGroupKey,
+            ),
+            (credentials(reader()), OperationRefused::MissingWriteKey),
+            (
+                credentials(reader().with_write_secret(OTHER_WRITE_KEY)),
+                OperationRefused::MissingWriteKey,
+            ),
+            (credentials(protected()), OperationRefused::MissingTicket),
+        ] {
+            let refused = Some(OperationError::Refused(why));
+            for operation in [
+                Operation::TransferLeadership,
+                Operation::Remove(a),
+                Operation::Recover,
+                Operation::Skip(Cursor::ZERO),
+                Operation::Create,
+                Operation::Delete,
+            ] {
+                let result = network.operate(a, &credentials, operation).await;
+                assert_eq!(result.err(), refused, "{operation:?}");
+            }
+            assert_eq!(network.verify_member(a, &credentials).await.err(), refused);
+            assert_eq!(network.backup(a, &credentials, |_| {}).await.err(), refused);
+            let restored = network.restore(a, &credentials, &backup, |_| {}).await;
+            assert_eq!(restored.err(), refused);
+        }
+
+        // A writer that has joined the group passes only the id.
+        add_ticket(&network).await?;
+        let map = Map::<u8, u8>::online_writer_with_config(&network, "prices", protected()).await?;
+        assert_eq!(map.get(&1), Some(2));
+        assert!(network.verify_member(a, group).await?.requires_tickets);
+        Ok(network.operate(a, group, Operation::Delete).await?)
+    };
+    let simulation = simulation.host_with("operator", closed, operator);
+    simulation.duration(secs(600)).run().expect("it passes");
+}
+
+#[test]
+fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
+    let simulation = Simulation::new(2)
+        .service_with("a", closed, member)
+        .service_with("no-ticket", closed, async |network: Network| {
+            sleep(secs(60)).await;
+            let config = durable().with_secret(KEY).with_write_secret(WRITE_KEY);
+            let _map = Map::<u8, u8>::writer_with_config(&network, "prices", config).await?;
+            std::future::pending().await
+        })
+        .service_with("reader", closed, async |network: Network| {
+            add_ticket(&network).await?;
+            let config = durable().with_secret(KEY);
+            let config = config.with_write_verifier(WRITE_KEY.verifier());
+            let _map = Map::<u8, u8>::reader_with_config(&network, "prices", config).await?;
+            std::future::pending().await
+        });
+    let [a, no_ticket, reader] = ["a", "no-ticket", "reader"].map(|it| simulation.peer_id(it));
+    let operator = move |network: Network| async move {
+        add_ticket(&network).await?;
+        let group = group_of(&network, no_ticket).await;
+        let credentials = protected().credentials("prices", group);
+        let backup = network.backup(a, &credentials, |_| {}).await?;
+        for (peer, error) in [
+            (no_ticket, OperationError::Unproved),
+            (reader, OperationRefused::ReadOnly.into()),
+        ] {
+            let no_data = |bytes: usize| panic!("{bytes} bytes were transferred");
+            let taken = network.backup(peer, &credentials, no_data).await;
+            assert_eq!(taken.err().as_ref(), Some(&error));
+            let restored = network.restore(peer, &credentials, &backup, no_data).await;
+            assert_eq!(restored, Err(error));
+        }
+        Ok(())
+    };
+    let simulation = simulation.host_with("operator", closed, operator);
+    simulation.duration(secs(300)).run().expect("it passes");
+}
+
+#[test]
+fn a_member_refuses_to_skip_an_entry_that_it_has_not_reached() {
+    let member = async |network: Network| {
+        let _map = Map::<u8, u8>::online_writer_with_config(&network, "prices", durable()).await?;
+        std::future::pending().await
+    };
+    let simulation = Simulation::new(3)
+        .service_with("a", closed, member)
+        .service_with("b", closed, member)
+        .service_with("c", closed, member);
+    let c = simulation.peer_id("c");
+    let operator = move |network: Network| async move {
+        sleep(secs(90)).await;
+        let report = network.inspect(c).await?.groups.remove(0);
+        assert!(report.generation.is_some() && !report.is_online);
+        let entry = Cursor {
+            term: report.term,
+            index: Index(report.committed.0 + 30),
+        };
+        let credentials = durable().credentials("prices", report.group);
+        let skipped = network.operate(c, credentials, Operation::Skip(entry));
+        assert_eq!(skipped.await, Err(OperationRefused::NotPoisoned.into()));
+        Ok(())
+    };
+    simulation
+        .host_with("operator", closed, operator)
+        .script(|control| async move {
+            control.sleep(secs(60)).await;
+            control.partition("c", ["a", "b"]);
+        })
+        .duration(secs(200))
+        .run()
+        .expect("it passes");
+}
+
+#[test]
+fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
+    for seed in 0..3 {
+        let is_deleted = Rc::new(Cell::new(false));
+        let mut simulation = Simulation::new(seed);
+        for name in ["a", "b", "c"] {
+            let is_deleted = is_deleted.clone();
+            simulation = simulation.host_with(name, closed, move |network| {
+                let is_deleted = is_deleted.clone();
+                async move {
+                    add_ticket(&network).await?;
+                    sleep(secs(90)).await;
+                    let config = durable().require_ticket(Staff);
+                    let map = Map::<u8, u8>::writer_with_config(&network, "prices", config).await?;
+                    assert!(timeout(secs(200), map.when().online()).await.is_err());
+                    map.when().online().await;
+                    assert!(is_deleted.get());
+                    assert_eq!(map.get(&0), None);
+                    map.insert(1, 2).await?;
+                    // The other members need this one for their quorum.
+                    sleep(secs(30)).await;
+                    Ok(())
+                }
+            });
+        }
+        let b = simulation.peer_id("b");
+        simulation
+            .host_with("guest", closed, async |network: Network| {
+                let map = Map::<u8, u8>::online_writer_with_config(&network, "prices", durable());
+                let map = map.await?;
+                map.insert(0, 0).await?;
+                network.shutdown().await;
+                Ok(())
+            })
+            .host_with("operator", closed, move |network| {
+                let is_deleted = is_deleted.clone();
+                async move {
+                    add_ticket(&network).await?;
+                    sleep(secs(300)).await;
+                    let credentials = durable().credentials("prices", group_of(&network, b).await);
+                    is_deleted.set(true);
+                    Ok(network.operate(b, credentials, Operation::Delete).await?)
+                }
+            })
+            .duration(secs(500))
+            .run()
+            .expect("the members create the group");
+    }
+}
+
+#[test]
+fn a_named_operator_with_keys_accepts_only_the_group_of_those_keys() {
+    let simulation = Simulation::new(4);
+    let key = smalti_base::id::SecretKey::from("operator");
+    let id = key.peer_id();
+    let simulation = simulation.service_with(
+        "a",
+        move |builder| closed(builder).with_operators([id]),
+        member,
+    );
+    let a = simulation.peer_id("a");
+    let operator = move |network: Network| async move {
+        let group = group_of(&network, a).await;
+        let keyless = GroupCredentials::new(group);
+        network.verify_member(a, &keyless).await?;
+        for credentials in [
+            keyless.clone().with_key(OTHER_KEY),
+            keyless.with_write_key(OTHER_WRITE_KEY),
+        ] {
+            let verified = network.verify_member(a, credentials).await;
+            assert_eq!(verified, Err(OperationError::Unproved));
+        }
+        Ok(())
+    };
+    let configure = move |builder| closed(builder).with_secret_key(key.clone());
+    let simulation = simulation.host_with("operator", configure, operator);
+    simulation.duration(secs(120)).run().expect("it passes");
+}
+
+#[test]
+fn proofs_are_valid_only_for_their_connection_and_group() {
+    let verifier = WRITE_KEY.verifier();
+    let session = AdminSession {
+        group: KEY.group_id(Some(&verifier)),
+        exporter: [1; 32],
+    };
+    let keys = OperatorKeys {
+        candidates: vec![OTHER_KEY, KEY],
+        is_secret: true,
+        write_key: Some(WRITE_KEY),
+    };
+    let access = WriteAccess::Writer(WRITE_KEY);
+    let operator = OperatorProof::new(&session, &keys);
+    let member = MemberProof::new(&session, &KEY, &access).expect("it is a writer");
+    let (exporter, group) = ([2; 32], OTHER_KEY.group_id(Some(&verifier)));
+    for (session, is_valid) in [
+        (session, true),
+        (
+            AdminSession {
+                exporter,
+                ..session
+            },
+            false,
+        ),
+        (AdminSession { group, ..session }, false),
+    ] {
+        assert_eq!(operator.proves_group_key(&session, &KEY), is_valid);
+        assert_eq!(operator.proves_write_key(&session, &verifier), is_valid);
+        assert_eq!(member.is_valid(&session, &keys), is_valid);
+        assert_eq!(
+            member.is_valid(&session, &OperatorKeys::default()),
+            is_valid
+        );
+    }
+    // A writer of another group signs for this session.
+    let forged = MemberProof::new(&session, &OTHER_KEY, &access).expect("it is a writer");
+    assert!(!forged.is_valid(&session, &OperatorKeys::default()));
+}
