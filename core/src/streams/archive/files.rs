@@ -4,9 +4,10 @@
 //! files are removed whole. [`Index`] decides when, and [`Record`] defines the format.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use smalti_base::time::WallTime;
 use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::{History, Index, MessageType, Record};
@@ -15,6 +16,8 @@ use crate::runtime::{Disk, DiskFile};
 
 /// The number of bytes that recovery reads at a time.
 const SCAN_LEN: usize = 1 << 20;
+/// The minimum number of bytes that are read at a time while searching for an intact record.
+const SEARCH_LEN: usize = 64 << 10;
 
 /// A history that is being written to.
 pub(super) struct Files {
@@ -32,7 +35,10 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Opens the history `name`, and finds where it ends. What a crash has left half written after that is never read.
+    /// Opens the history `name`, and finds its end. A torn write after the end is never read.
+    ///
+    /// # Errors
+    /// Returns the disk's error if a read fails, because unreadable bytes may hold synced messages.
     pub(super) fn open(disk: Arc<dyn Disk>, name: &str) -> io::Result<Self> {
         let mut files = Self {
             name: name.to_owned(),
@@ -48,50 +54,72 @@ impl Files {
             .collect();
         numbers.sort_unstable();
         files.next_number = numbers.last().map_or(0, |last| last + 1);
+        // Usually only the last file has to be scanned. If its run table is corrupt, the runs are
+        // rebuilt from the files before it.
+        let mut to_scan = Vec::new();
         for number in numbers {
-            files.load_file(number)?;
+            let file = files.disk.open(&file_name(name, number))?;
+            let len = file.len()?;
+            let Some((position, first)) = Chunk::default().find(&*file, 0, len, |_| true)? else {
+                // Either the node crashed while it created the file, or the whole file is corrupt.
+                tracing::warn!(
+                    history = name,
+                    file = file_name(name, number),
+                    bytes = len,
+                    "skipping a history file without an intact record; any messages in it are lost"
+                );
+                files.lost.push(number);
+                continue;
+            };
+            files.index.load_file(number, len, &first);
+            if first.lists_all_runs() {
+                to_scan.clear();
+            }
+            to_scan.push((number, file, position, len));
         }
-        files.recover_last();
+        for (number, file, first, len) in to_scan {
+            let end = files.recover(number, &*file, first, len)?;
+            if files
+                .index
+                .last_file()
+                .is_some_and(|it| it.number == number)
+            {
+                files.index.set_last_len(end);
+                files.last = Some(file);
+            }
+        }
         Ok(files)
     }
 
-    fn load_file(&mut self, number: u64) -> io::Result<()> {
-        let file = self.disk.open(&file_name(&self.name, number))?;
-        let len = file.len()?;
-        let head = Chunk::default().record(&*file, 0, len, SCAN_LEN);
-        let head = head.ok().flatten().and_then(Record::into_frame);
-        if !head.is_some_and(|frame| self.index.load_file(number, len, &frame)) {
-            // A crash came before anything of it was durable, or the disk has lost it: its messages are missing then.
-            tracing::warn!(history = %self.name, number, "a file of a history has no readable beginning: it is passed over");
-            self.lost.push(number);
-            return Ok(());
-        }
-        self.last = Some(file);
-        Ok(())
-    }
-
-    /// Finds the end of the last file. Where more is there a new file is begun, since nobody knows what else the old one may lose.
-    fn recover_last(&mut self) {
-        let (Some(&last), Some(file)) = (self.index.last_file(), &self.last) else {
-            return;
-        };
-        let (mut position, mut good) = (0, 0);
-        let mut chunk = Chunk::default();
-        while let Ok(Some(record)) = chunk.record(&**file, position, last.len, SCAN_LEN) {
-            let end = position + record.stored_len();
-            // The records after a corrupt one may be intact, so the scan continues.
-            if let Record::Frame(frame) = record {
-                self.index.load_frame(position, &frame);
-                good = end;
+    /// Loads the records of a file whose first intact record starts at byte `first`. Returns the
+    /// length of the file without a torn tail.
+    fn recover(
+        &mut self,
+        number: u64,
+        file: &dyn DiskFile,
+        first: u64,
+        len: u64,
+    ) -> io::Result<u64> {
+        let (mut chunk, mut position) = (Chunk::default(), 0);
+        while position < len {
+            let (record, end) = chunk.record(file, position, len, SCAN_LEN)?;
+            if let Some(record) = record {
+                self.index.load_record(&record);
+            } else {
+                // A damaged file is not written again, because it may lose more.
+                self.is_suspect = true;
+                // Safety: a commit marker is written only after a sync. Damage before a marker is
+                // therefore corruption, and the records after the damage must be retained.
+                if chunk.find(file, end, len, Record::is_commit)?.is_some() {
+                    log_corruption(&self.name, number, position..end);
+                } else if position > first {
+                    tracing::info!(history = %self.name, bytes = len - position, "discarding a torn write at the end of a history");
+                    return Ok(position);
+                }
             }
             position = end;
         }
-        if good < last.len {
-            let rest = last.len - good;
-            tracing::info!(history = %self.name, bytes = rest, "a crash has left something half written: it is passed over");
-            self.index.set_last_len(good);
-            self.is_suspect = true;
-        }
+        Ok(len)
     }
 
     /// Begins a new life of the producer.
@@ -107,7 +135,9 @@ impl Files {
         if !self.index.begin_run(instance, message_type) || self.is_full(now, limits) {
             return self.begin_file(now);
         }
-        self.write(&self.index.run_record(now))
+        self.write(&self.index.run_records(now))?;
+        self.commit(now);
+        Ok(())
     }
 
     /// Appends segments, each in one or several pieces, of the present life, up to the message `end` of it. They are durable when this returns.
@@ -123,12 +153,9 @@ impl Files {
         if self.is_full(now, limits) {
             self.begin_file(now)?;
         }
-        let mut records = BytesMut::new();
-        for pieces in segments {
-            Record::encode(pieces, &mut records);
-        }
-        self.write(&records)?;
+        self.write(&self.index.records(segments))?;
         self.index.appended(end, now);
+        self.commit(now);
         Ok(())
     }
 
@@ -149,6 +176,25 @@ impl Files {
         Ok(())
     }
 
+    /// Appends a commit marker after a successful [`write`](Self::write).
+    ///
+    /// The marker is not synced, which would double the cost of a batch. The next sync or the
+    /// operating system's writeback makes it durable.
+    fn commit(&mut self, now: WallTime) {
+        let (Some(&last), Some(file)) = (self.index.last_file(), &self.last) else {
+            return;
+        };
+        let marker = self.index.commit_record(now);
+        match file.write_at(last.len, &marker) {
+            Ok(()) => self.index.set_last_len(last.len + marker.len() as u64),
+            // The batch itself is durable, so the write has succeeded.
+            Err(error) => {
+                tracing::warn!(history = %self.name, %error, "failed to write a commit marker; starting a new history file");
+                self.is_suspect = true;
+            }
+        }
+    }
+
     /// Begins a file.
     fn begin_file(&mut self, now: WallTime) -> io::Result<()> {
         let number = self.next_number;
@@ -167,6 +213,7 @@ impl Files {
             let _ = self.disk.remove(&name);
             return Err(error);
         }
+        self.commit(now);
         Ok(())
     }
 
@@ -196,6 +243,15 @@ pub(super) fn file_name(history: &str, number: u64) -> String {
     format!("stream-{history}-{number:010}")
 }
 
+pub(super) fn log_corruption(history: &str, number: u64, bytes: Range<u64>) {
+    tracing::error!(
+        history,
+        file = file_name(history, number),
+        ?bytes,
+        "history file is corrupt; messages in the damaged bytes are lost"
+    );
+}
+
 fn number_of(file: &str, history: &str) -> Option<u64> {
     let (name, number) = file.strip_prefix("stream-")?.rsplit_once('-')?;
     (name == history).then(|| number.parse().ok()).flatten()
@@ -209,21 +265,49 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    /// The record at `offset` of a file that is good up to `len`; `None` where there is no whole one. Where it is not in the chunk, at least
-    /// `read_len` bytes are read.
+    /// Reads the record at byte `position` of a file of `len` bytes. Returns the record, or `None`
+    /// if the bytes are damaged, and the position after them. If the record is not in the chunk, at
+    /// least `read_len` bytes are read.
     pub(super) fn record(
         &mut self,
         file: &dyn DiskFile,
-        offset: u64,
+        position: u64,
         len: u64,
         read_len: usize,
-    ) -> io::Result<Option<Record>> {
-        let prefix = self.slice(file, offset, len, Record::PREFIX_LEN, read_len)?;
-        let Some(record_len) = prefix.and_then(|prefix| Record::decode_len(&prefix)) else {
-            return Ok(None);
-        };
-        let record = self.slice(file, offset, len, record_len, read_len)?;
-        Ok(record.as_ref().map(Record::decode))
+    ) -> io::Result<(Option<Record>, u64)> {
+        let mut start = position;
+        let mut read_len = read_len;
+        while let Some(prefix) = self.slice(file, start, len, Record::PREFIX_LEN, read_len)? {
+            match Record::decode_len(start, &prefix) {
+                Some(_) if start > position => return Ok((None, start)),
+                Some(record_len) => {
+                    let bytes = self.slice(file, start, len, record_len, read_len)?;
+                    let record = bytes.and_then(|bytes| Record::decode(start, &bytes));
+                    return Ok((record, len.min(start + record_len as u64)));
+                }
+                // The length is corrupt, so the next record may start at any byte.
+                None => (start, read_len) = (start + 1, read_len.max(SEARCH_LEN)),
+            }
+        }
+        Ok((None, len))
+    }
+
+    /// Returns the first intact record from byte `position` on that matches, and its position.
+    fn find(
+        &mut self,
+        file: &dyn DiskFile,
+        mut position: u64,
+        len: u64,
+        matches: fn(&Record) -> bool,
+    ) -> io::Result<Option<(u64, Record)>> {
+        while position < len {
+            let (record, end) = self.record(file, position, len, SEARCH_LEN)?;
+            if let Some(record) = record.filter(matches) {
+                return Ok(Some((position, record)));
+            }
+            position = end;
+        }
+        Ok(None)
     }
 
     fn slice(

@@ -4,9 +4,9 @@
 use std::io;
 use std::sync::Arc;
 
-use smalti_messaging::streams::history::{Found, Index, Record, Scan, Step};
+use smalti_messaging::streams::history::{Found, Index, Scan, Step};
 
-use super::files::{Chunk, file_name};
+use super::files::{Chunk, file_name, log_corruption};
 use crate::runtime::DiskFile;
 
 /// The read position of one consumer.
@@ -14,8 +14,6 @@ use crate::runtime::DiskFile;
 pub(in super::super) struct Reader {
     /// The open file, its number, and the position of its next record.
     file: Option<(Arc<dyn DiskFile>, u64, u64)>,
-    /// The first offset of the run that the next record belongs to.
-    base: u64,
     chunk: Chunk,
 }
 
@@ -33,7 +31,7 @@ impl Reader {
         offset: u64,
         limit: usize,
     ) -> io::Result<Found> {
-        let mut scan = Scan::new(index, offset, &mut self.base);
+        let mut scan = Scan::new(index, offset);
         let Some(info) = index.file_at(offset) else {
             return Ok(scan.finish());
         };
@@ -48,23 +46,23 @@ impl Reader {
         }
         while scan.len() < limit
             && let Some((file, _, position)) = &mut self.file
+            && *position < info.len
         {
-            let record = match self.chunk.record(&**file, *position, info.len, limit) {
-                Ok(Some(record)) => record,
+            let (record, end) = match self.chunk.record(&**file, *position, info.len, limit) {
+                Ok(read) => read,
                 Err(error) if scan.is_empty() => return Err(error),
                 // After an error, deliver the batch. The next call retries the failed read.
-                Ok(None) | Err(_) => break,
+                Err(_) => break,
             };
-            let len = record.stored_len();
             let step = match record {
-                Record::Frame(frame) => scan.push(frame),
-                Record::Corrupt(_) => {
-                    tracing::error!(history = name, "a history is damaged: messages are missing");
+                Some(record) => scan.push(&record),
+                None => {
+                    log_corruption(name, info.number, *position..end);
                     Step::Continue
                 }
             };
             if step != Step::StopBefore {
-                *position += len;
+                *position = end;
             }
             if step != Step::Continue {
                 break;

@@ -8,7 +8,7 @@ use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
-use smalti_messaging::streams::history::MessageType;
+use smalti_messaging::streams::history::{MessageType, Record};
 use smalti_messaging::streams::segment::{DatumTooLarge, Segment, SegmentWriter};
 use smalti_messaging::streams::{Beginning, Place};
 
@@ -142,12 +142,16 @@ const fn life(n: u8) -> ProducerInstance {
 
 /// A segment of messages that say which they are.
 fn segment(life: u8, first: u64, count: u64) -> Vec<Bytes> {
+    padded_segment(life, first, count, 2_000)
+}
+
+fn padded_segment(life: u8, first: u64, count: u64, padding: usize) -> Vec<Bytes> {
     let mut out = BytesMut::new();
     let mut writer = SegmentWriter::begin(&mut out, first, WallTime::default());
     for number in first..first + count {
         let pushed: Result<(), DatumTooLarge> = writer.push(&mut out, |out| {
             out.extend_from_slice(&[life, number as u8]);
-            out.resize(out.len() + 2_000, 7);
+            out.resize(out.len() + padding, 7);
             Ok(())
         });
         pushed.unwrap();
@@ -294,6 +298,107 @@ fn a_damaged_record_takes_no_other_with_it() {
     let files = open(1);
     assert_eq!(read(&disk, &files.index, 0, 1_000), [(0, 0, 0), (2, 0, 2)]);
     assert_eq!(files.index.end(), 3);
+}
+
+fn begin(disk: &Memory, run: u8) -> Files {
+    let (limits, now) = (History::durable("test"), WallTime::default());
+    let mut files = Files::open(Arc::new(disk.clone()), "test").unwrap();
+    files.begin(life(run), written(run), &limits, now).unwrap();
+    files
+}
+
+fn append(files: &mut Files, run: u8, sequences: std::ops::Range<u64>) -> io::Result<()> {
+    let end = sequences.end;
+    let segments: Vec<_> = sequences.map(|n| padded_segment(run, n, 1, 0)).collect();
+    files.append(
+        &segments,
+        end,
+        &History::durable("test"),
+        WallTime::default(),
+    )
+}
+
+/// Returns a copy of `disk` in which `damage` has changed the file `name`.
+fn damaged(disk: &Memory, name: &str, damage: impl FnOnce(&mut Vec<u8>)) -> Memory {
+    let mut files = disk.0.lock().unwrap().clone();
+    damage(&mut files.get_mut(name).unwrap().bytes);
+    Memory(Arc::new(Mutex::new(files)), Arc::default())
+}
+
+/// Returns a history of eight messages. Run 0 is in file 0, run 1 in both files, run 2 in file 1.
+fn two_files() -> Memory {
+    let disk = Memory::default();
+    append(&mut begin(&disk, 0), 0, 0..2).unwrap();
+    let mut files = begin(&disk, 1);
+    append(&mut files, 1, 0..1).unwrap();
+    disk.fail();
+    append(&mut files, 1, 1..3).unwrap_err();
+    append(&mut files, 1, 1..3).unwrap();
+    let mut files = begin(&disk, 2);
+    append(&mut files, 2, 0..1).unwrap();
+    append(&mut files, 2, 1..3).unwrap();
+    assert_eq!(disk.list().unwrap().len(), 2);
+    disk
+}
+
+#[test]
+fn a_flipped_bit_at_any_byte_loses_at_most_one_record_and_no_offset() {
+    let intact = two_files();
+    let index = Files::open(Arc::new(intact.clone()), "test").unwrap().index;
+    let mut all = read(&intact, &index, 0, 1_000);
+    assert_eq!(all.len(), 8);
+    all.push((8, 3, 0));
+    for name in intact.list().unwrap() {
+        for at in 0..intact.open(&name).unwrap().len().unwrap() as usize {
+            let disk = damaged(&intact, &name, |bytes| bytes[at] ^= 1 << (at % 8));
+            let mut files = begin(&disk, 3);
+            assert_eq!(
+                (files.index.first(), files.index.end()),
+                (0, 8),
+                "{name} {at}"
+            );
+            append(&mut files, 3, 0..1).unwrap();
+            // The result is the same after another restart.
+            for index in [files.index, begin(&disk, 4).index] {
+                let found = read(&disk, &index, 0, 1 + at % 200);
+                assert!(found.len() >= 8, "{name} {at}: {found:?}");
+                assert!(
+                    found.is_sorted_by(|a, b| a < b) && found.iter().all(|it| all.contains(it))
+                );
+                for (offset, run, _) in found {
+                    assert_eq!(*index.run_at(offset).unwrap().message_type, written(run));
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn the_runs_of_a_file_without_a_table_are_recovered_from_the_previous_file() {
+    let intact = two_files();
+    let name = &intact.list().unwrap()[1];
+    let disk = damaged(&intact, name, |bytes| {
+        let table_len = Record::decode_len(0, bytes).unwrap();
+        bytes[..2 * table_len].fill(0);
+    });
+    let index = begin(&disk, 3).index;
+    assert_eq!(read(&disk, &index, 0, 1_000).len(), 8);
+    assert_eq!(*index.run_at(4).unwrap().message_type, written(1));
+}
+
+#[test]
+fn a_torn_write_is_dropped_from_its_first_hole_on() {
+    let intact = Memory::default();
+    let mut files = begin(&intact, 0);
+    append(&mut files, 0, 0..1).unwrap();
+    let synced = files.index.bytes() as usize;
+    intact.fail();
+    append(&mut files, 0, 1..4).unwrap_err();
+    let name = &intact.list().unwrap()[0];
+    let disk = damaged(&intact, name, |bytes| bytes[synced..synced + 20].fill(0));
+    let index = begin(&disk, 1).index;
+    assert_eq!(index.end(), 1);
+    assert_eq!(read(&disk, &index, 0, 1_000), [(0, 0, 0)]);
 }
 
 #[test]

@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use smalti_base::id::Digest;
 use smalti_base::time::{Duration, WallTime};
 
 use super::History;
-use super::record::{MessageType, Run, RunTable};
-use crate::streams::segment::Header;
+use super::record::{Content, MessageType, Record, Run, RunTable};
+use crate::streams::segment::{Header, without_messages};
 use crate::streams::{Beginning, Place, ProducerInstance};
 
 /// A file is full at a quarter of the history's size limit, but within these bounds in bytes.
@@ -22,7 +23,7 @@ const FILES_PER_AGE: u32 = 8;
 pub struct FileInfo {
     /// The number in the file's name.
     pub number: u64,
-    /// The number of valid and durable bytes.
+    /// The number of bytes that readers may read.
     pub len: u64,
     /// The offset of the first message.
     first: u64,
@@ -184,37 +185,51 @@ impl Index {
 
 /// Recovery after a restart.
 impl Index {
-    /// Adds an existing file, given the frame of its first record. Files must be loaded in order.
-    /// Returns `false` and ignores the file if the frame is not a run table.
-    pub fn load_file(&mut self, number: u64, len: u64, frame: &[u8]) -> bool {
-        let Some(table) = RunTable::from_frame(frame) else {
-            return false;
-        };
-        let created = Header::of(frame).at;
-        self.end = table.next;
-        table.apply(&mut self.runs);
+    /// Adds an existing file, given its first intact record. Files must be loaded in order, and
+    /// before any call of [`load_record`](Self::load_record).
+    pub fn load_file(&mut self, number: u64, len: u64, first: &Record) {
+        let created = Header::of(&first.frame).at;
+        // Searches require the files to be sorted by offset, whatever the disk contains.
+        self.end = self.end.max(first.offsets().start);
         if let Some(previous) = self.files.back_mut() {
             previous.modified = created;
         }
         self.push_file(number, len, created);
-        true
     }
 
-    /// Applies a frame of the last file, whose record starts at byte `position`. Frames must be
-    /// loaded in order.
-    pub fn load_frame(&mut self, position: u64, frame: &[u8]) {
-        let header = Header::of(frame);
-        if let Some(table) = RunTable::from_frame(frame) {
-            self.end = table.next;
-            // `load_file` has already applied the first table.
-            if position > 0 {
-                table.apply(&mut self.runs);
+    /// Applies a record. The caller passes the intact records in order, starting at the newest file
+    /// that [lists all runs](Record::lists_all_runs).
+    pub fn load_record(&mut self, record: &Record) {
+        let runs = match &record.content {
+            Content::Runs { runs, is_complete } => {
+                if *is_complete {
+                    self.runs.clear();
+                }
+                runs.clone()
             }
-        } else {
-            self.end = self.base() + header.first + u64::from(header.count);
+            _ if self.current_run().is_some_and(|run| record.belongs_to(run)) => Vec::new(),
+            // Both copies of the run's table are corrupt, so the type of its messages is unknown.
+            // The run retains its offsets, and a replay reports its messages as missing.
+            _ => vec![Run {
+                instance: record.instance,
+                first: record.base,
+                message_type: Arc::new(MessageType {
+                    schema: Digest::of("unknown message type", &[]),
+                    description: None,
+                }),
+            }],
+        };
+        for run in runs {
+            // The second copy of a table replaces the first, and the runs must remain sorted.
+            let is_replaced = |last: &Run| last.instance == run.instance || last.first > run.first;
+            while self.runs.back().is_some_and(is_replaced) {
+                self.runs.pop_back();
+            }
+            self.runs.push_back(run);
         }
         if let Some(last) = self.files.back_mut() {
-            last.modified = last.modified.max(header.at);
+            self.end = record.offsets().end.max(last.first);
+            last.modified = last.modified.max(Header::of(&record.frame).at);
         }
     }
 }
@@ -240,10 +255,39 @@ impl Index {
         true
     }
 
-    /// Returns the record that starts the newest run in the middle of a file.
+    /// Returns the records that start the newest run in the middle of a file.
     #[must_use]
-    pub fn run_record(&self, now: WallTime) -> BytesMut {
-        RunTable::new(self.end, false, self.current_run()).to_record(now)
+    pub fn run_records(&self, now: WallTime) -> BytesMut {
+        self.table_records(&RunTable::new(false, self.current_run()), now)
+    }
+
+    /// Encodes `table` twice, because no message of a run can be read without its table.
+    fn table_records(&self, table: &RunTable, now: WallTime) -> BytesMut {
+        let frame = without_messages(self.end - self.base(), now, &Some(table));
+        self.records(&[vec![frame.clone()], vec![frame]])
+    }
+
+    /// Returns the commit marker that is appended after a successful sync.
+    #[must_use]
+    pub fn commit_record(&self, now: WallTime) -> BytesMut {
+        let frame = without_messages(self.end - self.base(), now, &None::<RunTable>);
+        self.records(&[vec![frame]])
+    }
+
+    /// Returns the records for appending `frames` of the newest run to the newest file. Each frame
+    /// consists of one or more chunks.
+    ///
+    /// # Panics
+    /// Panics if no run has begun.
+    #[must_use]
+    pub fn records(&self, frames: &[Vec<Bytes>]) -> BytesMut {
+        let run = self.current_run().expect("a run has begun");
+        let start = self.last_file().map_or(0, |file| file.len);
+        let mut records = BytesMut::new();
+        for chunks in frames {
+            Record::encode(start, (run.instance, run.first), chunks, &mut records);
+        }
+        records
     }
 
     /// Returns whether the next record must go into a new file.
@@ -255,14 +299,14 @@ impl Index {
         })
     }
 
-    /// Adds an empty file, and returns the record that must be written at its start.
+    /// Adds an empty file, and returns the records that must be written at its start.
     pub fn begin_file(&mut self, number: u64, now: WallTime) -> BytesMut {
         let first = self.first();
         while self.runs.get(1).is_some_and(|next| next.first <= first) {
             self.runs.pop_front();
         }
         self.push_file(number, 0, now);
-        RunTable::new(self.end, true, &self.runs).to_record(now)
+        self.table_records(&RunTable::new(true, &self.runs), now)
     }
 
     fn push_file(&mut self, number: u64, len: u64, created: WallTime) {
@@ -280,7 +324,7 @@ impl Index {
         self.files.pop_back();
     }
 
-    /// Sets the number of valid and durable bytes in the newest file.
+    /// Sets the number of bytes of the newest file that readers may read.
     pub fn set_last_len(&mut self, len: u64) {
         if let Some(last) = self.files.back_mut() {
             last.len = len;

@@ -1,22 +1,40 @@
 //! The on-disk format of a durable history.
 //!
-//! A file is a sequence of records. A record is the first eight bytes of the BLAKE3 hash of a
-//! frame, followed by that frame. Most frames are segments, exactly as consumers receive them. A
-//! frame without messages contains a [`RunTable`]. Every file and every run starts with a table.
+//! A file is a sequence of records:
+//!
+//! | Bytes | Field |
+//! | --- | --- |
+//! | 8 | Checksum of the record's position in the file and of its length |
+//! | 4 | Length of the remaining fields |
+//! | 8 | Checksum of the remaining fields |
+//! | 32 | Instance of the run |
+//! | 8 | Offset of the run's first message |
+//! | | Frame |
+//!
+//! The first checksum lets a reader find the next record after a corrupt length. It covers the
+//! position, so that a copy of a record inside a message is not mistaken for a record. Each record
+//! names its run, so that it can be read although earlier records are corrupt.
+//!
+//! Most frames are segments, exactly as consumers receive them. A frame without messages is a
+//! [`RunTable`] or a commit marker. Every file and every run starts with two copies of a table. A
+//! commit marker is written after each sync, so damage before a marker is not a torn write.
 
-use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
-use smalti_base::time::WallTime;
 use smalti_base::wire::{FRAME_HEADER_LEN, decode};
 
 use crate::streams::ProducerInstance;
-use crate::streams::segment::{FRAME_LEN_MAX, HEADER_LEN, Header, without_messages};
+use crate::streams::segment::{FRAME_LEN_MAX, HEADER_LEN, Header};
 
 const CHECKSUM_LEN: usize = 8;
+/// The length of the fields between the prefix and the frame.
+const FIELDS_LEN: usize = CHECKSUM_LEN + 32 + 8;
+/// The maximum offset of a record. No history reaches it, and sums of offsets cannot overflow.
+const OFFSET_MAX: u64 = 1 << 62;
 
 /// The type of a run's messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,73 +56,145 @@ pub struct Run {
     pub message_type: Arc<MessageType>,
 }
 
-/// A record that was read from a file.
+/// An intact record of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
-    /// A frame with a valid checksum.
-    Frame(Bytes),
-    /// A record of this many bytes whose checksum does not match.
-    Corrupt(u64),
+pub struct Record {
+    /// The run that wrote the record.
+    pub(super) instance: ProducerInstance,
+    /// The offset of the run's first message.
+    pub(super) base: u64,
+    pub(super) frame: Bytes,
+    pub(super) content: Content,
+}
+
+/// The meaning of a record's frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    Segment,
+    /// A decoded [`RunTable`].
+    Runs {
+        runs: Vec<Run>,
+        is_complete: bool,
+    },
+    /// All earlier bytes of the file were synced before this record was written.
+    Commit,
 }
 
 impl Record {
     /// The number of bytes that [`decode_len`](Self::decode_len) requires.
-    pub const PREFIX_LEN: usize = CHECKSUM_LEN + FRAME_HEADER_LEN;
+    pub const PREFIX_LEN: usize = CHECKSUM_LEN + 4;
 
-    /// Appends the record for the frame that consists of `chunks` to `out`.
-    pub fn encode(chunks: &[Bytes], out: &mut BytesMut) {
-        let mut hasher = blake3::Hasher::new();
-        chunks.iter().for_each(|chunk| _ = hasher.update(chunk));
-        out.extend_from_slice(&hasher.finalize().as_bytes()[..CHECKSUM_LEN]);
-        chunks.iter().for_each(|chunk| out.extend_from_slice(chunk));
+    /// Appends a record to `out`, which will be written at byte `start` of a file. The frame
+    /// consists of `chunks`, and belongs to the run `instance`, whose first offset is `base`.
+    pub fn encode(
+        start: u64,
+        (instance, base): (ProducerInstance, u64),
+        chunks: &[Bytes],
+        out: &mut BytesMut,
+    ) {
+        let len = (FIELDS_LEN + chunks.iter().map(Bytes::len).sum::<usize>()) as u32;
+        out.put_slice(&prefix_checksum(start + out.len() as u64, len));
+        out.put_u32_le(len);
+        let checksum_at = out.len();
+        out.put_bytes(0, CHECKSUM_LEN);
+        out.put_slice(instance.as_bytes());
+        out.put_u64_le(base);
+        chunks.iter().for_each(|chunk| out.put_slice(chunk));
+        let (field, covered) = out[checksum_at..].split_at_mut(CHECKSUM_LEN);
+        field.copy_from_slice(&checksum(covered));
     }
 
-    /// Returns the total length of the record that starts with `prefix`, or `None` if no valid
-    /// record starts with these bytes.
+    /// Returns the total length of the record that starts with `prefix` at byte `position` of a
+    /// file, or `None` if the prefix is not intact.
     #[must_use]
-    pub fn decode_len(prefix: &[u8]) -> Option<usize> {
-        let frame_len = prefix.get(CHECKSUM_LEN..Self::PREFIX_LEN)?.get_u32_le() as usize;
-        let is_valid = (HEADER_LEN..=FRAME_LEN_MAX).contains(&frame_len);
-        is_valid.then_some(Self::PREFIX_LEN + frame_len)
+    pub fn decode_len(position: u64, prefix: &[u8]) -> Option<usize> {
+        let len = prefix.get(CHECKSUM_LEN..Self::PREFIX_LEN)?.get_u32_le();
+        let frame_len = (len as usize).checked_sub(FIELDS_LEN + FRAME_HEADER_LEN)?;
+        let is_valid = (HEADER_LEN..=FRAME_LEN_MAX).contains(&frame_len)
+            && prefix_checksum(position, len) == prefix[..CHECKSUM_LEN];
+        is_valid.then(|| Self::PREFIX_LEN + len as usize)
     }
 
-    /// Verifies the length and the checksum of a whole record.
+    /// Decodes the whole record at byte `position` of a file, or returns `None` if it is corrupt.
     #[must_use]
-    pub fn decode(record: &Bytes) -> Self {
-        if Self::decode_len(record) == Some(record.len()) {
-            let frame = record.slice(CHECKSUM_LEN..);
-            if blake3::hash(&frame).as_bytes()[..CHECKSUM_LEN] == record[..CHECKSUM_LEN] {
-                return Self::Frame(frame);
+    pub fn decode(position: u64, record: &Bytes) -> Option<Self> {
+        if Self::decode_len(position, record)? != record.len() {
+            return None;
+        }
+        let (expected, covered) = record[Self::PREFIX_LEN..].split_at(CHECKSUM_LEN);
+        if checksum(covered) != expected {
+            return None;
+        }
+        let (instance, mut rest) = covered.split_first_chunk()?;
+        let (instance, base) = (ProducerInstance::from_bytes(*instance), rest.get_u64_le());
+        let header = Header::of(rest);
+        if base.saturating_add(header.first) > OFFSET_MAX {
+            return None;
+        }
+        let content = match header.count {
+            0 => match decode::<Option<RunTable>>(&rest[FRAME_HEADER_LEN + HEADER_LEN..]).ok()? {
+                Some(table) => table.into_content(instance, base)?,
+                None => Content::Commit,
+            },
+            _ => Content::Segment,
+        };
+        Some(Self {
+            instance,
+            base,
+            frame: record.slice_ref(rest),
+            content,
+        })
+    }
+
+    /// Returns whether the record is a commit marker, which proves that all earlier bytes of the
+    /// file were synced.
+    #[must_use]
+    pub const fn is_commit(&self) -> bool {
+        matches!(self.content, Content::Commit)
+    }
+
+    /// Returns whether the record lists all runs, so that recovery needs no earlier record.
+    #[must_use]
+    pub const fn lists_all_runs(&self) -> bool {
+        matches!(
+            self.content,
+            Content::Runs {
+                is_complete: true,
+                ..
             }
-        }
-        Self::Corrupt(record.len() as u64)
+        )
     }
 
-    /// Returns the number of bytes that the record occupies in its file.
-    #[must_use]
-    pub fn stored_len(&self) -> u64 {
-        match self {
-            Self::Frame(frame) => (CHECKSUM_LEN + frame.len()) as u64,
-            Self::Corrupt(len) => *len,
-        }
+    /// Returns the offsets of the record's messages. If the record has no messages, the range is
+    /// empty and starts at the offset of the next message.
+    pub(super) fn offsets(&self) -> Range<u64> {
+        let header = Header::of(&self.frame);
+        let first = self.base + header.first;
+        first..first + u64::from(header.count)
     }
 
-    /// Returns the frame, unless the record is corrupt.
-    #[must_use]
-    pub fn into_frame(self) -> Option<Bytes> {
-        match self {
-            Self::Frame(frame) => Some(frame),
-            Self::Corrupt(_) => None,
-        }
+    pub(super) fn belongs_to(&self, run: &Run) -> bool {
+        (run.instance, run.first) == (self.instance, self.base)
     }
+}
+
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
+    let hash = blake3::hash(bytes);
+    std::array::from_fn(|index| hash.as_bytes()[index])
+}
+
+fn prefix_checksum(position: u64, len: u32) -> [u8; CHECKSUM_LEN] {
+    checksum(
+        (u128::from(len) << 64 | u128::from(position))
+            .to_le_bytes()
+            .as_slice(),
+    )
 }
 
 /// The runs of a producer as they are stored. The table at the start of a file lists all retained
 /// runs. A run that starts in the middle of a file writes a table that lists only itself.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RunTable {
-    /// The offset of the next message.
-    pub(super) next: u64,
     /// Whether the table replaces the known runs instead of extending them.
     is_complete: bool,
     types: Vec<MessageType>,
@@ -113,13 +203,8 @@ pub(super) struct RunTable {
 }
 
 impl RunTable {
-    pub(super) fn new<'a>(
-        next: u64,
-        is_complete: bool,
-        runs: impl IntoIterator<Item = &'a Run>,
-    ) -> Self {
+    pub(super) fn new<'a>(is_complete: bool, runs: impl IntoIterator<Item = &'a Run>) -> Self {
         let mut table = Self {
-            next,
             is_complete,
             ..Self::default()
         };
@@ -133,34 +218,12 @@ impl RunTable {
         table
     }
 
-    pub(super) fn to_record(&self, now: WallTime) -> BytesMut {
-        let mut record = BytesMut::new();
-        Record::encode(&[without_messages(0, now, self)], &mut record);
-        record
-    }
-
-    /// Decodes the table in a verified `frame`. Returns `None` if the frame is a segment.
-    pub(super) fn from_frame(frame: &[u8]) -> Option<Self> {
-        if Header::of(frame).count > 0 {
+    /// Returns `None` unless the runs are in order and end with the run that wrote the table.
+    fn into_content(self, instance: ProducerInstance, base: u64) -> Option<Content> {
+        let last = self.runs.last()?;
+        if (last.0, last.1) != (instance, base) || !self.runs.is_sorted_by_key(|run| run.1) {
             return None;
         }
-        decode(&frame[FRAME_HEADER_LEN + HEADER_LEN..]).ok()
-    }
-
-    /// Returns the first offset of the run to which the following segments belong.
-    pub(super) fn current_base(&self) -> Option<u64> {
-        self.runs.last().map(|(_, first, _)| *first)
-    }
-
-    /// Replaces or extends `known` with the runs of this table.
-    pub(super) fn apply(self, known: &mut VecDeque<Run>) {
-        if self.is_complete {
-            known.clear();
-        }
-        known.extend(self.into_runs().unwrap_or_default());
-    }
-
-    fn into_runs(self) -> Option<Vec<Run>> {
         let types: Vec<Arc<MessageType>> = self.types.into_iter().map(Arc::new).collect();
         let runs = self.runs.into_iter().map(|(instance, first, type_index)| {
             Some(Run {
@@ -169,6 +232,9 @@ impl RunTable {
                 message_type: types.get(type_index as usize)?.clone(),
             })
         });
-        runs.collect()
+        Some(Content::Runs {
+            runs: runs.collect::<Option<_>>()?,
+            is_complete: self.is_complete,
+        })
     }
 }

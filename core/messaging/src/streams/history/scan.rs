@@ -4,8 +4,8 @@ use bytes::Bytes;
 use smalti_base::wire::FRAME_HEADER_LEN;
 
 use super::Index;
-use super::record::{Run, RunTable};
-use crate::streams::segment::{Header, cut};
+use super::record::{Content, Record, Run};
+use crate::streams::segment::cut;
 
 /// Segments of one run, in order.
 #[derive(Debug)]
@@ -31,18 +31,18 @@ pub enum Found {
     Nothing(u64),
 }
 
-/// Whether a [`Scan`] needs another frame.
+/// Whether a [`Scan`] needs another record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The frame was consumed, and the scan continues.
+    /// The record was consumed, and the scan continues.
     Continue,
-    /// The frame was consumed, and the batch is complete.
+    /// The record was consumed, and the batch is complete.
     Stop,
-    /// The frame starts another run. It must be passed to the next scan again.
+    /// The record belongs to another run. It must be passed to the next scan again.
     StopBefore,
 }
 
-/// Builds one batch from consecutive frames of the file that contains the requested offset.
+/// Builds one batch from consecutive records of the file that contains the requested offset.
 #[derive(Debug)]
 pub struct Scan<'a> {
     index: &'a Index,
@@ -50,22 +50,19 @@ pub struct Scan<'a> {
     offset: u64,
     /// The offset at which the next file starts.
     until: u64,
-    /// The first offset of the run that the next frame belongs to. It persists between scans.
-    base: &'a mut u64,
     /// The size of the batch in bytes.
     len: usize,
     batch: Option<Batch>,
 }
 
 impl<'a> Scan<'a> {
-    /// Starts a batch at `offset`. Consecutive scans of one file must share `base`, whose initial
-    /// value is irrelevant.
-    pub fn new(index: &'a Index, offset: u64, base: &'a mut u64) -> Self {
+    /// Starts a batch at `offset`.
+    #[must_use]
+    pub fn new(index: &'a Index, offset: u64) -> Self {
         Self {
             index,
             offset,
             until: index.next_file_offset(offset),
-            base,
             len: 0,
             batch: None,
         }
@@ -83,33 +80,38 @@ impl<'a> Scan<'a> {
         self.batch.is_none()
     }
 
-    /// Processes the frame of the file's next valid record.
-    pub fn push(&mut self, frame: Bytes) -> Step {
-        if let Some(base) = RunTable::from_frame(&frame).and_then(|table| table.current_base()) {
-            if self.batch.is_some() {
-                return Step::StopBefore;
-            }
-            *self.base = base;
-            return Step::Continue;
+    /// Processes the file's next intact record.
+    pub fn push(&mut self, record: &Record) -> Step {
+        if (self.batch.as_ref()).is_some_and(|batch| !record.belongs_to(&batch.run)) {
+            return Step::StopBefore;
         }
-        let (base, header) = (*self.base, Header::of(&frame));
-        let first = base + header.first;
-        let end = first + u64::from(header.count);
-        if end <= self.offset {
-            return Step::Continue;
+        let offsets = record.offsets();
+        if record.content == Content::Segment {
+            self.push_segment(record);
         }
-        // Messages whose write failed were written again to the next file. Reading them here too
-        // would deliver them twice.
-        if first >= self.until {
-            return Step::Stop;
+        // The rest of the file is a torn write, or consists of messages whose write failed and was
+        // repeated in the next file.
+        match offsets.end >= self.until {
+            true => Step::Stop,
+            false => Step::Continue,
         }
-        let (from, to) = (first.max(self.offset), end.min(self.until));
-        let frame = if (from, to) == (first, end) {
-            Some(frame)
-        } else {
-            cut(frame.slice(FRAME_HEADER_LEN..), from - base..to - base)
+    }
+
+    fn push_segment(&mut self, record: &Record) {
+        let (base, offsets) = (record.base, record.offsets());
+        let (from, to) = (offsets.start.max(self.offset), offsets.end.min(self.until));
+        if from >= to {
+            return;
+        }
+        let frame = match (from..to) == offsets {
+            true => Some(record.frame.clone()),
+            false => cut(
+                record.frame.slice(FRAME_HEADER_LEN..),
+                from - base..to - base,
+            ),
         };
-        if let (Some(frame), Some(run)) = (frame, self.index.run_at(from)) {
+        let run = self.index.run_at(from).filter(|run| record.belongs_to(run));
+        if let (Some(frame), Some(run)) = (frame, run) {
             self.len += frame.len();
             let batch = self.batch.get_or_insert_with(|| Batch {
                 run: run.clone(),
@@ -122,7 +124,6 @@ impl<'a> Scan<'a> {
             batch.messages += to - from;
             batch.next = to;
         }
-        Step::Continue
     }
 
     /// Returns the batch, or the offset at which to continue if the batch is empty.

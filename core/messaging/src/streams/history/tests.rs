@@ -242,39 +242,48 @@ fn filtered_messages_are_not_missing_but_evicted_messages_are() {
 fn every_corrupted_byte_of_a_record_is_detected() {
     let frame = frame(0..3, at(0));
     let mut record = BytesMut::new();
-    Record::encode(&[frame.slice(..9), frame.slice(9..)], &mut record);
+    let chunks = [frame.slice(..9), frame.slice(9..)];
+    Record::encode(7, (instance(1), 5), &chunks, &mut record);
     let record = record.freeze();
-    assert_eq!(Record::decode_len(&record), Some(record.len()));
-    assert_eq!(Record::decode(&record), Record::Frame(frame));
+    assert_eq!(Record::decode_len(7, &record), Some(record.len()));
+    assert_eq!(Record::decode(7, &record).unwrap().frame, frame);
+    assert_eq!(Record::decode_len(8, &record), None, "the record has moved");
     for position in 0..record.len() {
         let mut corrupt = record.to_vec();
         corrupt[position] ^= 1;
-        let len = record.len() as u64;
-        assert_eq!(Record::decode(&corrupt.into()), Record::Corrupt(len));
-        let truncated = record.slice(..position);
-        assert_eq!(Record::decode(&truncated), Record::Corrupt(position as u64));
+        let has_len = Record::decode_len(7, &corrupt).is_some();
+        assert_eq!(has_len, position >= Record::PREFIX_LEN);
+        assert_eq!(Record::decode(7, &corrupt.into()), None);
+        assert_eq!(Record::decode(7, &record.slice(..position)), None);
     }
-    assert_eq!(Record::decode_len(&[0; Record::PREFIX_LEN]), None);
-    assert_eq!(Record::decode_len(&[0xff; Record::PREFIX_LEN]), None);
 }
 
-/// A durable history whose files are lists of frames, indexed by their number.
+/// A durable history whose files are lists of records, indexed by their number.
 #[derive(Default)]
 struct Stored {
     index: Index,
-    files: Vec<Vec<Bytes>>,
+    files: Vec<Vec<Record>>,
 }
 
 impl Stored {
-    fn write_record(&mut self, record: BytesMut) {
-        let frame = Record::decode(&record.freeze()).into_frame().unwrap();
-        self.files.last_mut().unwrap().push(frame);
+    fn write(&mut self, mut records: BytesMut) {
+        while !records.is_empty() {
+            let position = self.index.last_file().unwrap().len;
+            let len = Record::decode_len(position, &records).unwrap();
+            let record = Record::decode(position, &records.split_to(len).freeze());
+            self.files.last_mut().unwrap().push(record.unwrap());
+            self.index.set_last_len(position + len as u64);
+        }
+    }
+
+    fn write_segment(&mut self, sequences: Range<u64>) {
+        self.write(self.index.records(&[vec![frame(sequences, at(0))]]));
     }
 
     fn begin_file(&mut self) {
-        let record = self.index.begin_file(self.files.len() as u64, at(0));
+        let records = self.index.begin_file(self.files.len() as u64, at(0));
         self.files.push(Vec::new());
-        self.write_record(record);
+        self.write(records);
     }
 
     fn begin_run(&mut self, run: u8, type_id: u8) {
@@ -282,13 +291,13 @@ impl Stored {
         if self.files.is_empty() {
             self.begin_file();
         } else {
-            self.write_record(self.index.run_record(at(0)));
+            self.write(self.index.run_records(at(0)));
         }
     }
 
     fn append(&mut self, sequences: Range<u64>) {
         self.index.appended(sequences.end, at(0));
-        self.files.last_mut().unwrap().push(frame(sequences, at(0)));
+        self.write_segment(sequences);
     }
 
     /// Returns a history with the runs 0 and 1 in file 0, and the runs 1 and 2 in file 1.
@@ -312,10 +321,9 @@ impl Stored {
         let origin = index.origin(&beginning, offset).unwrap();
         let (mut replay, mut frames) = (replay(origin, current, false), Vec::new());
         while offset < index.end() {
-            let mut base = 0;
-            let mut scan = Scan::new(index, offset, &mut base);
-            for frame in &self.files[index.file_at(offset).unwrap().number as usize] {
-                if scan.push(frame.clone()) != Step::Continue {
+            let mut scan = Scan::new(index, offset);
+            for record in &self.files[index.file_at(offset).unwrap().number as usize] {
+                if scan.push(record) != Step::Continue {
                     break;
                 }
             }
@@ -375,7 +383,7 @@ fn messages_that_were_written_again_after_a_failure_are_replayed_once() {
     stored.begin_run(0, 0);
     stored.append(0..5);
     // The write reached the disk but was reported as failed.
-    stored.files[0].push(frame(5..8, at(0)));
+    stored.write_segment(5..8);
     stored.begin_file();
     stored.append(5..9);
     let (_, observed) = stored.subscribe(Beginning::Oldest, 0);
@@ -404,15 +412,43 @@ fn a_run_with_an_unknown_type_is_reported_as_missing() {
 fn recovery_rebuilds_the_index_from_the_records() {
     let stored = Stored::with_three_runs();
     let mut index = Index::default();
-    assert!(!index.load_file(0, 0, &frame(0..1, at(0))));
     for (number, file) in (0..).zip(&stored.files) {
-        assert!(index.load_file(number, 0, &file[0]));
+        index.load_file(number, 0, &file[0]);
     }
-    for (position, frame) in (0..).zip(&stored.files[1]) {
-        index.load_frame(position, frame);
+    for record in &stored.files[1] {
+        index.load_record(record);
     }
     assert_eq!((index.first(), index.base(), index.end()), (0, 18, 22));
     for offset in 0..22 {
         assert_eq!(index.run_at(offset), stored.index.run_at(offset));
     }
+}
+
+#[test]
+fn a_run_whose_tables_are_lost_is_reported_as_missing() {
+    let mut stored = Stored::default();
+    stored.begin_run(0, 0);
+    stored.append(0..2);
+    stored.begin_run(1, 0);
+    stored.append(0..5);
+    stored.files[0].drain(3..5);
+    let len = stored.index.bytes();
+    stored.index = Index::default();
+    stored.index.load_file(0, len, &stored.files[0][0]);
+    for record in &stored.files[0] {
+        stored.index.load_record(record);
+    }
+    stored.begin_run(2, 0);
+    stored.append(0..1);
+    let (_, observed) = stored.subscribe(Beginning::Oldest, 2);
+    let next_run = Observed::Run(place(2, 0));
+    assert_eq!(
+        observed[1..],
+        [
+            messages(0..2),
+            Observed::Missing(5),
+            next_run,
+            messages(0..1)
+        ]
+    );
 }
