@@ -95,7 +95,10 @@ fn protocol_crates_depend_on_no_async_runtime() {
 fn protocol_crates_contain_no_async_code() {
     for name in PROTOCOL_CRATES {
         let sources = files(&format!("core/{name}/src"), &[".rs"]);
-        assert_eq!(lines_with(&sources, &["async ", "std::thread"]), [""; 0]);
+        let mut lines = lines_with(&sources, &["async ", "std::thread"]);
+        // A test needs a thread to limit the size of its stack.
+        lines.retain(|line| !(line.contains("/tests/") && line.contains(".stack_size(")));
+        assert_eq!(lines, [""; 0]);
     }
 }
 

@@ -13,6 +13,7 @@ pub mod schema;
 pub mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
+pub mod text;
 pub mod time;
 pub mod wire;
 

@@ -11,8 +11,8 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::schema::{Copier, CopyError, ReadError, Schema};
-use smalti_base::wire;
 use smalti_base::wire::{DecodeError, EncodeError, Values};
+use smalti_base::{text, wire};
 
 use super::collection::Other;
 use super::fingerprint::Fingerprint;
@@ -227,7 +227,7 @@ fn undescribed() -> Unreadable {
 fn refused(schema: Option<&Schema>, error: &DecodeError) -> Unreadable {
     let name = schema.and_then(Schema::name);
     Unreadable::Refused(ReadError::Refused {
-        path: name.unwrap_or("value").to_owned(),
+        path: text::escape(name.unwrap_or("value")),
         reason: error.to_string(),
     })
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::{Digest, StreamId};
 use smalti_base::schema::{Fit, Schema};
-use smalti_base::{schema, wire};
+use smalti_base::{schema, text, wire};
 
 use crate::streams::Criteria;
 
@@ -244,10 +244,11 @@ pub enum DecodeError {
 }
 
 impl DecodeError {
-    /// The error of a hand-written encoding.
+    /// Creates the error of a hand-written encoding. The reason may quote the message, so control
+    /// characters are escaped and the result is truncated to 1,024 bytes.
     #[must_use]
     pub fn custom(reason: impl Into<Box<str>>) -> Self {
-        Self::Custom(reason.into())
+        Self::Custom(text::escape(&reason.into()).into())
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
 use smalti_base::schema::Difference;
+use smalti_base::text;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_consensus::{Generation, Index, Role, Term};
@@ -29,9 +30,6 @@ const REPORT_BYTES: usize = 512;
 /// The longest name that is told, in bytes. The rest is cut off.
 const NAME_LEN_MAX: usize = 100;
 
-/// The maximum length of the reported cause of a stop, in characters.
-const CAUSE_CHARS_MAX: usize = 1_000;
-
 /// The questions that peers ask about a node.
 pub(crate) struct Inspections;
 
@@ -47,7 +45,10 @@ pub(crate) enum Message {
     /// The question, which the node that opens the link sends once. The answer is all of the others, until the stream ends.
     Ask,
     /// The name of a tag of the node.
-    Tag(Tag, Box<str>),
+    Tag(
+        Tag,
+        #[serde(deserialize_with = "text::deserialize")] Box<str>,
+    ),
     /// One for each group.
     Group(Box<GroupReport>),
     /// One for each stream, and way that its messages go.
@@ -59,10 +60,15 @@ pub(crate) enum Message {
     /// One for each stream of which the node keeps what it has sent.
     History(HistoryReport),
     /// The name of a voter that has left the catalog.
-    Voter(PeerId, Box<str>),
+    Voter(
+        PeerId,
+        #[serde(deserialize_with = "text::deserialize")] Box<str>,
+    ),
 }
 
 /// The answer of a node that was inspected. Nothing of it is proved.
+///
+/// All strings are escaped and truncated, so that they are safe to print.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
@@ -102,6 +108,7 @@ pub struct FunctionReport {
     /// The function.
     pub function: FunctionId,
     /// Its name on that node.
+    #[serde(deserialize_with = "text::deserialize")]
     pub name: Box<str>,
     /// Whether the node serves it, or calls it on others.
     pub is_served: bool,
@@ -132,6 +139,7 @@ pub struct StreamReport {
     /// The stream.
     pub stream: StreamId,
     /// Its name on that node.
+    #[serde(deserialize_with = "text::deserialize")]
     pub name: Box<str>,
     /// Whether the node sends the messages, or has them from others.
     pub is_produced: bool,
@@ -150,6 +158,7 @@ pub struct GroupReport {
     /// The group.
     pub group: GroupId,
     /// Its name on that node.
+    #[serde(deserialize_with = "text::deserialize")]
     pub name: Box<str>,
     /// The generation that the node belongs to.
     pub generation: Option<Generation>,
@@ -193,9 +202,7 @@ impl From<GroupMetrics> for GroupReport {
             conflict: status.conflict,
             // The cause can contain a panic message, which could exceed the message size.
             unavailable: metrics.unavailable.map(|reason| match reason {
-                Unavailable::Stopped(cause) => {
-                    Unavailable::Stopped(cause.chars().take(CAUSE_CHARS_MAX).collect())
-                }
+                Unavailable::Stopped(cause) => Unavailable::Stopped(text::escape(&cause).into()),
                 other => other,
             }),
         }
@@ -230,9 +237,7 @@ impl From<FunctionMetrics> for FunctionReport {
 
 /// The name, or its beginning where it is too long.
 fn cut(name: &str) -> Box<str> {
-    let ends = name.char_indices().map(|(at, char)| at + char.len_utf8());
-    let end = ends.take_while(|end| *end <= NAME_LEN_MAX).last();
-    name[..end.unwrap_or(0)].into()
+    text::escape_within(name, NAME_LEN_MAX).into()
 }
 
 /// The parts of a node that its answers tell of.

@@ -1,7 +1,10 @@
 //! What can go wrong with functions.
 
+use std::fmt;
+
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::{Digest, FunctionId};
+use smalti_base::text;
 use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
 use smalti_messaging::functions::{FUNCTIONS_MAX, PAYLOAD_LEN_MAX, Refusal};
 
@@ -9,8 +12,8 @@ use smalti_messaging::functions::{FUNCTIONS_MAX, PAYLOAD_LEN_MAX, Refusal};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Never {}
 
-impl std::fmt::Display for Never {
-    fn fmt(&self, _: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for Never {
+    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {}
     }
 }
@@ -64,47 +67,64 @@ impl<E> From<Unsendable> for CallError<E> {
 #[non_exhaustive]
 pub enum CallError<E> {
     /// The function has run, and gives this error.
-    #[error("{0}")]
+    ///
+    /// The value is what the handler returned. `Display` escapes and truncates its text.
     Application(E),
     /// No handler was reachable before the timeout. If the caller requires a ticket, only handlers
     /// with a valid ticket count. The function has not run.
-    #[error("no node that serves the function can be reached")]
     Unavailable,
     /// All handlers that there are refuse the call. It has not run.
-    #[error("the call is refused: {0}")]
     Rejected(Refusal),
     /// All handlers had as much to do as they may until the time was over. It has not run.
-    #[error("all handlers are busy")]
     Busy,
     /// The time was over while a handler had the call. It may have run, and its handler was told to give it up.
-    #[error("the call has timed out")]
     TimedOut,
     /// The handler was lost while it had the call. It may have run.
-    #[error("the handler was lost, and may have run the function")]
     Unknown,
     /// The handler cancelled the call because this node's ticket expired, was removed, or is no
     /// longer accepted. The function may have run.
-    #[error("the call was cancelled: this node's ticket has expired or is no longer accepted")]
     CallerTicketExpired,
     /// This node cancelled the call because the handler's ticket expired, was removed, or is no
     /// longer accepted. The function may have run.
-    #[error("the call was cancelled: the handler's ticket has expired or is no longer accepted")]
     HandlerTicketExpired,
     /// The function has run, and there is no reply: it gives none, has panicked, or gives one that cannot be sent. The log of its node says which.
-    #[error("the function has run, and gives no reply")]
     NoReply,
     /// The request cannot be encoded. It was not sent.
-    #[error("the request cannot be encoded: {0}")]
     Encode(#[source] EncodeError),
     /// The request is too long. It was not sent.
-    #[error("the request has {0} bytes; {PAYLOAD_LEN_MAX} are the most")]
     TooLarge(usize),
     /// The function has run, and the reply is of a type that cannot be read here.
-    #[error("the reply cannot be read: {0}")]
     Decode(#[source] DecodeError),
     /// The node is shutting down. The call was not sent.
-    #[error("the node is shutting down")]
     ShuttingDown,
+}
+
+impl<E: fmt::Display> fmt::Display for CallError<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            // The error comes from a peer, and callers commonly log it.
+            Self::Application(error) => f.write_str(&text::escape(&error.to_string())),
+            Self::Unavailable => f.write_str("no node that serves the function can be reached"),
+            Self::Rejected(refusal) => write!(f, "the call is refused: {refusal}"),
+            Self::Busy => f.write_str("all handlers are busy"),
+            Self::TimedOut => f.write_str("the call has timed out"),
+            Self::Unknown => f.write_str("the handler was lost, and may have run the function"),
+            Self::CallerTicketExpired => f.write_str(
+                "the call was cancelled: this node's ticket has expired or is no longer accepted",
+            ),
+            Self::HandlerTicketExpired => f.write_str(
+                "the call was cancelled: the handler's ticket has expired or is no longer accepted",
+            ),
+            Self::NoReply => f.write_str("the function has run, and gives no reply"),
+            Self::Encode(error) => write!(f, "the request cannot be encoded: {error}"),
+            Self::TooLarge(len) => write!(
+                f,
+                "the request has {len} bytes; {PAYLOAD_LEN_MAX} are the most"
+            ),
+            Self::Decode(error) => write!(f, "the reply cannot be read: {error}"),
+            Self::ShuttingDown => f.write_str("the node is shutting down"),
+        }
+    }
 }
 
 impl<E> CallError<E> {
@@ -142,4 +162,17 @@ pub enum HandlerError {
     /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_from_the_handler_is_escaped() {
+        let undecodable = CallError::Decode(DecodeError::custom("a\nb"));
+        for error in [CallError::Application("a\nb"), undecodable] {
+            assert!(error.to_string().ends_with(r"a\nb"), "{error}");
+        }
+    }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, UniqueId};
 use smalti_base::time::WallTime;
-use smalti_base::wire;
+use smalti_base::{text, wire};
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::{
     FrozenState, Outcome, Rejection, Replaced, RestoreError, RestoreOutcome, RestoreStep,
@@ -48,6 +48,7 @@ pub struct Backup {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct About {
     group: GroupId,
+    #[serde(deserialize_with = "text::deserialize")]
     name: Box<str>,
     machine: UniqueId,
     version: Version,
@@ -168,13 +169,13 @@ pub enum BackupError {
     ReadOnly,
     /// The group does not answer now. Nothing was changed.
     #[error("the group cannot be asked now, and nothing was changed: {0}")]
-    Unavailable(String),
+    Unavailable(#[serde(deserialize_with = "text::deserialize")] String),
     /// The backup is of a group with another state machine. Nothing was changed.
     #[error("the backup is of a group that holds something else: their state machines differ")]
     OtherMachine,
     /// The state cannot be read back from the backup. Nothing was changed.
     #[error("the state cannot be read back from the backup: {0}")]
-    Unreadable(String),
+    Unreadable(#[serde(deserialize_with = "text::deserialize")] String),
     /// Somebody else puts a backup back, or the node was cut off for long. Nothing was changed.
     #[error("it was interrupted, and nothing was changed: try again")]
     Interrupted,
@@ -250,7 +251,7 @@ impl Groups {
                 return Err(BackupError::OtherMachine);
             }
             let readable = ours.can_put_back(&state);
-            readable.map_err(|RestoreError(why)| BackupError::Unreadable(why))
+            readable.map_err(|RestoreError(why)| BackupError::Unreadable(text::escape(&why)))
         })
         .await?;
         // If the group exists, the steps wait until the node has joined it.

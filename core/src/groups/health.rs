@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
+use smalti_base::text;
 use smalti_base::time::Duration;
 use smalti_consensus::Conflict;
 use smalti_consensus::creation::Waiting;
@@ -31,7 +32,7 @@ use super::view::GroupStatus;
 #[non_exhaustive]
 pub enum Unavailable {
     /// The group has stopped on this node. The string is the [cause](super::Stopped).
-    Stopped(Box<str>),
+    Stopped(#[serde(deserialize_with = "text::deserialize")] Box<str>),
     /// The group is durable, and an operation on the node's disk has been pending for this long.
     /// Reported after 5 s.
     DiskStalled(Duration),

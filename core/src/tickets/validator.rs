@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::ops::Deref;
 
+use smalti_base::text;
 use smalti_base::time::WallTime;
 use smalti_discovery::PeerEntry;
 use smalti_discovery::tickets::{Expiration, TicketClass};
@@ -86,11 +87,25 @@ impl Deref for Holder<'_> {
 /// Why a ticket does not let its holder in.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct InvalidTicket(Cow<'static, str>);
+pub struct InvalidTicket(String);
 
 impl InvalidTicket {
-    /// For this reason.
+    /// Creates an error with the given reason.
+    ///
+    /// The reason may quote the ticket. Control characters are escaped, and the result is truncated
+    /// to 1,024 bytes, so that a peer cannot forge log lines.
     pub fn new(reason: impl Into<Cow<'static, str>>) -> Self {
-        Self(reason.into())
+        Self(text::escape(&reason.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reason_is_escaped() {
+        let error = InvalidTicket::new("x\u{1b}[2J\n WARN forged");
+        assert_eq!(error.to_string(), r"x\u{1b}[2J\n WARN forged");
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use smalti::PeerId;
 use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey, Token, VerifyingKey};
+use smalti_base::text::escape;
 
 use crate::args::LoggingFlags;
 use crate::{Failure, print};
@@ -166,13 +167,7 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
     };
     let impossible = |error: smalti::tickets::InvalidTicket| Failure::Impossible(error.to_string());
     let token = Token::parse(text.as_bytes()).map_err(impossible)?;
-    let claims = serde_json::to_string_pretty(token.claims());
-    let claims = claims.unwrap_or_else(|error| error.to_string());
-    let algorithm = token.algorithm();
-    let named = token
-        .key_id()
-        .map_or(String::new(), |id| format!(", key `{id}`"));
-    print(&format!("{claims}\nsigned by {algorithm}{named}\n"))?;
+    print(&describe(&token))?;
     let is_over = token.has_expired();
     if is_over {
         print("it has expired\n")?;
@@ -187,6 +182,18 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
         false => "the key has not signed it\n",
     })?;
     Ok(is_signed && !is_over)
+}
+
+/// Returns the claims and the signer of an unverified token as printable lines.
+fn describe(token: &Token) -> String {
+    let claims = serde_json::to_string_pretty(token.claims());
+    let claims = claims.unwrap_or_else(|error| error.to_string());
+    let named = token
+        .key_id()
+        .map_or(String::new(), |id| format!(", key `{id}`"));
+    let signer = format!("signed by {}{named}", token.algorithm());
+    let lines = claims.lines().chain([signer.as_str()]);
+    lines.map(|line| escape(line) + "\n").collect()
 }
 
 fn private(path: &Path) -> Result<SigningKey, Failure> {
@@ -207,6 +214,21 @@ fn unusable(path: &Path, error: &dyn std::error::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_contents_of_a_token_are_escaped() {
+        let token =
+            Token::parse(b"eyJhbGciOiJ4XHUwMDFiIiwia2lkIjoia1xuIn0.eyJhIjoiXHUwMDliIn0.").unwrap();
+        assert_eq!(
+            describe(&token).lines().collect::<Vec<_>>(),
+            [
+                "{",
+                r#"  "a": "\u{9b}""#,
+                "}",
+                r"signed by x\u{1b}, key `k\n`"
+            ]
+        );
+    }
 
     #[test]
     fn times_have_a_unit() {

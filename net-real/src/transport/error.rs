@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use quinn::VarInt;
+use smalti_base::text;
 use smalti_base::wire::CloseCode;
 use smalti_core::runtime::{ConnectionError, StreamError};
 
@@ -60,7 +61,8 @@ impl LocalClose {
             | quinn::ConnectionError::TransportError(_)
             | quinn::ConnectionError::ConnectionClosed(_)
             | quinn::ConnectionError::CidsExhausted) => {
-                ConnectionError::Transport(error.to_string().into())
+                // A transport-level close also carries a reason from the peer.
+                ConnectionError::Transport(text::escape(&error.to_string()).into())
             }
         }
     }
@@ -112,7 +114,7 @@ pub(super) fn var_int(code: CloseCode) -> VarInt {
 }
 
 fn reason(bytes: &[u8]) -> Arc<str> {
-    String::from_utf8_lossy(&bytes[..bytes.len().min(REASON_LEN_MAX)]).into()
+    text::escape_within(&String::from_utf8_lossy(bytes), REASON_LEN_MAX).into()
 }
 
 /// The TLS alert that a handshake ended with, where it ended with one (RFC 9001, section 4.8).
@@ -170,6 +172,25 @@ mod tests {
     fn a_long_or_broken_reason_is_cut_and_mended() {
         assert_eq!(reason(&[b'x'; 1_000]).len(), REASON_LEN_MAX);
         assert_eq!(&*reason(&[0xff, b'a']), "\u{fffd}a");
+    }
+
+    #[test]
+    fn both_kinds_of_close_reasons_are_escaped() {
+        let reason = smalti_core::Bytes::from_static(b"a\nb");
+        for error in [
+            quinn::ConnectionError::ApplicationClosed(quinn::ApplicationClose {
+                error_code: VarInt::from_u32(1),
+                reason: reason.clone(),
+            }),
+            quinn::ConnectionError::ConnectionClosed(quinn::ConnectionClose {
+                error_code: quinn::TransportErrorCode::INTERNAL_ERROR,
+                frame_type: None,
+                reason,
+            }),
+        ] {
+            let error = LocalClose::new(Arc::default(), None).connection_error(error);
+            assert!(error.to_string().ends_with(r"a\nb"), "{error:?}");
+        }
     }
 
     #[test]

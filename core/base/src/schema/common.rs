@@ -1,10 +1,15 @@
 //! What two types have in common.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::content::{Content, Parts};
 use super::filled::Field;
 use super::shape::{Body, Schema, Shape, Type};
+
+/// The number of shapes and names after which no more fields are removed. A type is copied once
+/// for each counterpart in the other schema, so the result could otherwise grow to the product of
+/// the sizes of both schemas.
+const COPIED_MAX: usize = 1 << 16;
 
 /// The schema without the fields that `other` does not have and that its own type fills, which are `filled`. The same where there are none.
 ///
@@ -12,24 +17,31 @@ use super::shape::{Body, Schema, Shape, Type};
 pub fn common(schema: &Schema, filled: &[Field], other: &Schema) -> Schema {
     let mut common = Common {
         schema,
-        filled,
+        filled: filled.iter().copied().collect(),
         other,
-        types: Vec::new(),
+        pending: VecDeque::new(),
         places: BTreeMap::new(),
+        copied: 0,
     };
     let root = common.shape(&schema.root, Some(&other.root));
-    let types = common.types.into_iter().flatten().collect();
+    // Named types are queued, because recursion would follow every cycle through both schemas.
+    let mut types = Vec::new();
+    while let Some((at, other)) = common.pending.pop_front() {
+        types.push(common.copy_type(at, other));
+    }
     Schema::new(root, types)
 }
 
 struct Common<'s> {
     schema: &'s Schema,
-    filled: &'s [Field],
+    filled: BTreeSet<Field>,
     other: &'s Schema,
-    /// The types that were begun; none while it is being looked into.
-    types: Vec<Option<Type>>,
-    /// Where each type is in `types`, by what stands beside it: that may be another one at each place.
+    /// The types that remain to be copied, each with its counterpart, in the order of the result.
+    pending: VecDeque<(usize, Option<&'s Shape>)>,
+    /// The index in the result of each pair of a type and a counterpart.
     places: BTreeMap<(usize, Option<*const Shape>), usize>,
+    /// The number of shapes and names in the types that were queued.
+    copied: usize,
 }
 
 impl<'s> Common<'s> {
@@ -77,7 +89,10 @@ impl<'s> Common<'s> {
                 let shapes = shapes.iter().map(|shape| self.shape(shape, None));
                 Shape::Fields(names.clone(), shapes.collect())
             }
-            (Shape::Unknown | Shape::Primitive(_) | Shape::Either(_), _) => shape.clone(),
+            (Shape::Either(shapes), _) => {
+                Shape::Either(shapes.iter().map(|shape| self.shape(shape, None)).collect())
+            }
+            (Shape::Unknown | Shape::Primitive(_), _) => shape.clone(),
         }
     }
 
@@ -111,17 +126,22 @@ impl<'s> Common<'s> {
         Shape::Fields(names, shapes)
     }
 
+    /// Returns a reference to the copy of a named type, and queues the type if it is new.
     fn named(&mut self, at: usize, other: Option<&'s Shape>) -> Shape {
-        let Some(Type { name, body }) = self.schema.types.get(at) else {
-            return Shape::Unknown;
-        };
-        let place = (at, other.map(std::ptr::from_ref));
-        if let Some(known) = self.places.get(&place) {
-            return Shape::Type(*known);
+        let other = other.filter(|_| self.copied <= COPIED_MAX);
+        let next = self.places.len();
+        let index = *(self.places)
+            .entry((at, other.map(std::ptr::from_ref)))
+            .or_insert(next);
+        if index == next {
+            self.copied += self.schema.types[at].body.shapes().map(size).sum::<usize>();
+            self.pending.push_back((at, other));
         }
-        let new = self.types.len();
-        self.places.insert(place, new);
-        self.types.push(None);
+        Shape::Type(index)
+    }
+
+    fn copy_type(&mut self, at: usize, other: Option<&'s Shape>) -> Type {
+        let Type { name, body } = &self.schema.types[at];
         let body = match body {
             Body::Struct(shape) => Body::Struct(self.body((at, 0), shape, other)),
             Body::Enum(variants) => {
@@ -138,9 +158,17 @@ impl<'s> Common<'s> {
             }
         };
         let name = name.clone();
-        self.types[new] = Some(Type { name, body });
-        Shape::Type(new)
+        Type { name, body }
     }
+}
+
+/// Returns the number of shapes and names in `shape`, without following named types.
+fn size(shape: &Shape) -> usize {
+    let names = match shape {
+        Shape::Fields(names, _) => names.len(),
+        _ => 0,
+    };
+    1 + names + shape.inside().into_iter().map(size).sum::<usize>()
 }
 
 /// A part of a tuple.

@@ -5,12 +5,17 @@ use std::collections::BTreeSet;
 use super::difference::{Difference, ReadError, Step, Trouble};
 use super::shape::{Body, Name, Schema, Shape};
 
+/// The maximum number of nested shapes that are compared. Two recursive types whose cycles have
+/// different lengths unfold to the product of these lengths, however shallow each schema is.
+const DEPTH_MAX: usize = 128;
+
 /// The first place in which two schemas differ. `what` names a value of a type that has no name.
 pub fn difference(there: &Schema, here: &Schema, what: &str) -> Difference {
     let mut comparison = Comparison {
         there,
         here,
         compared: BTreeSet::new(),
+        depth: 0,
     };
     let root = there.name().unwrap_or(what);
     match comparison.compare(&there.root, &here.root) {
@@ -24,11 +29,7 @@ pub fn difference(there: &Schema, here: &Schema, what: &str) -> Difference {
 }
 
 fn unnamed(path: &str, here: &str) -> Difference {
-    Difference {
-        path: path.to_owned(),
-        there: "a type".to_owned(),
-        here: here.to_owned(),
-    }
+    Difference::escaped(path, "a type", here)
 }
 
 struct Comparison<'s> {
@@ -36,10 +37,22 @@ struct Comparison<'s> {
     here: &'s Schema,
     /// The named types that were compared, or are being.
     compared: BTreeSet<(usize, usize)>,
+    /// The number of shapes around the current one.
+    depth: usize,
 }
 
 impl<'s> Comparison<'s> {
     fn compare(&mut self, there: &'s Shape, here: &'s Shape) -> Result<(), Trouble> {
+        if self.depth == DEPTH_MAX {
+            return Ok(());
+        }
+        self.depth += 1;
+        let compared = self.compare_shapes(there, here);
+        self.depth -= 1;
+        compared
+    }
+
+    fn compare_shapes(&mut self, there: &'s Shape, here: &'s Shape) -> Result<(), Trouble> {
         match (there, here) {
             (Shape::Type(a), Shape::Type(b)) => self.compare_types(*a, *b),
             (Shape::Option(a), Shape::Option(b)) => self.compare(a, b),
@@ -118,17 +131,20 @@ impl<'s> Comparison<'s> {
                         )),
                     }),
             };
+            if compared.is_ok() {
+                continue;
+            }
             // What was added in front moves all others up: that is told of, not they.
             let added = here
                 .iter()
                 .take(place + 1)
                 .find(|(name, _)| find(there, name).is_none());
             match added {
-                Some((name, shape)) if compared.is_err() => {
+                Some((name, shape)) => {
                     let added = Trouble::differs("missing", self.here.describe(shape));
                     return within(step((*name).clone()), Err(added));
                 }
-                _ => within(step((*name).clone()), compared)?,
+                None => within(step((*name).clone()), compared)?,
             }
         }
         match here.iter().find(|(name, _)| find(there, name).is_none()) {

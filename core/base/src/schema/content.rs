@@ -51,9 +51,9 @@ impl Schema {
         mut depth: u32,
     ) -> Result<(Content<'s>, u32), Trouble> {
         loop {
-            // A type may hold nothing but itself. A struct or variant is two levels here, and one where its own type reads it, which must
-            // not read more than others can.
-            if depth > 2 * DEPTH_MAX {
+            // A recursive type has values of any depth. The levels are counted as in
+            // `decode_bounded`, so that every value that its own type reads can be read by name.
+            if depth > DEPTH_MAX {
                 return Err(Trouble::malformed(DecodeError::Unbounded));
             }
             let content = match shape {

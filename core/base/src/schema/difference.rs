@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::shape::Name;
 use crate::id::Digest;
+use crate::text;
 use crate::wire::DecodeError;
 
 /// The longest part of a [`Difference`] that is sent, in bytes.
@@ -18,14 +19,26 @@ const TEXT_LEN_MAX: usize = 256;
 #[error("`{path}`: {there} there, {here} here")]
 pub struct Difference {
     /// The place, such as `Order.price`.
+    #[serde(deserialize_with = "text::deserialize")]
     pub path: String,
     /// What was written there.
+    #[serde(deserialize_with = "text::deserialize")]
     pub there: String,
     /// What is read here.
+    #[serde(deserialize_with = "text::deserialize")]
     pub here: String,
 }
 
 impl Difference {
+    /// Creates a difference from strings that may contain names from a peer's schema.
+    pub(super) fn escaped(path: &str, there: &str, here: &str) -> Self {
+        Self {
+            path: text::escape(path),
+            there: text::escape(there),
+            here: text::escape(here),
+        }
+    }
+
     /// Types that have no names, told apart by the digests of their schemas.
     #[must_use]
     #[doc(hidden)]
@@ -49,12 +62,11 @@ impl Difference {
         }
     }
 
-    /// The same without endless texts, which may have come from another node.
+    /// Truncates the strings, so that the difference fits into a message.
     #[doc(hidden)]
     pub fn shortened(mut self) -> Self {
-        for text in [&mut self.path, &mut self.there, &mut self.here] {
-            let end = (0..=TEXT_LEN_MAX.min(text.len())).rfind(|&i| text.is_char_boundary(i));
-            text.truncate(end.unwrap_or(0));
+        for part in [&mut self.path, &mut self.there, &mut self.here] {
+            *part = text::escape_within(part, TEXT_LEN_MAX);
         }
         self
     }
@@ -233,12 +245,13 @@ impl Trouble {
             let _ = write!(path, "{step}");
         }
         match self.0.kind {
-            Kind::Type { there, here, .. } => ReadError::Differs(Difference {
-                path,
-                there: there.into_owned(),
-                here: here.into_owned(),
-            }),
-            Kind::Refused(reason) => ReadError::Refused { path, reason },
+            Kind::Type { there, here, .. } => {
+                ReadError::Differs(Difference::escaped(&path, &there, &here))
+            }
+            Kind::Refused(reason) => ReadError::Refused {
+                path: text::escape(&path),
+                reason: text::escape(&reason),
+            },
             Kind::Malformed(error) => ReadError::Malformed(error),
         }
     }

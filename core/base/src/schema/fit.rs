@@ -29,11 +29,8 @@ impl Fit {
     /// Nothing that a type of the schema `writer` writes can be read.
     #[must_use]
     pub fn none(writer: &Schema) -> Self {
-        let difference = Difference {
-            path: writer.path_root().to_owned(),
-            there: "a type with names".to_owned(),
-            here: "an encoding of its own".to_owned(),
-        };
+        let (there, here) = ("a type with names", "an encoding of its own");
+        let difference = Difference::escaped(writer.path_root(), there, here);
         Self {
             is_readable: false,
             differences: vec![difference],

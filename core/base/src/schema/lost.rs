@@ -1,8 +1,8 @@
 //! What a value has lost on its way through another type and back.
 
-use super::content::Content;
+use super::content::{Content, Parts};
 use super::difference::{Difference, Step, Trouble};
-use super::shape::{Schema, Shape};
+use super::shape::{Name, Schema, Shape};
 use super::source::Source;
 
 /// The first place where two values of the same schema are not the same: one that went to a type of another schema, and what came
@@ -32,52 +32,76 @@ struct Pair<'a, 's> {
 impl<'s> Pair<'_, 's> {
     /// The first place inside that is not the same.
     fn compare(&mut self, shape: &'s Shape, depth: u32) -> Result<Option<&'s Shape>, Trouble> {
-        let (content, depth) = self.sent.open(shape, depth)?;
+        let (content, inside) = self.sent.open(shape, depth)?;
+        // Each case has its own function, which keeps the frame of this recursive function small.
         match content {
-            Content::Option(inner) => {
-                let both: (bool, bool) = (self.sent.take()?, self.back.take()?);
-                match both {
-                    (true, true) => self.compare(inner, depth),
-                    (sent, back) => Ok((sent != back).then_some(shape)),
-                }
-            }
-            Content::Sequence(inner) => self.compare_all(shape, &[inner], depth),
-            Content::Map(key, value) => self.compare_all(shape, &[key, value], depth),
-            Content::Parts(parts) => {
-                for part in 0..parts.len() {
-                    if let Some(found) = self.inside(Step::Part(part), parts.get(part), depth)? {
-                        return Ok(Some(found));
-                    }
-                }
-                Ok(None)
-            }
+            Content::Option(inner) => self.compare_option(shape, inner, inside),
+            Content::Sequence(inner) => self.compare_all(shape, &[inner], inside),
+            Content::Map(key, value) => self.compare_all(shape, &[key, value], inside),
+            Content::Parts(parts) => self.compare_parts(parts, None, inside),
             Content::Fields(names, shapes) => {
-                for (name, shape) in names.iter().zip(shapes) {
-                    if let Some(found) = self.inside(Step::Field(name.clone()), shape, depth)? {
-                        return Ok(Some(found));
-                    }
-                }
-                Ok(None)
+                self.compare_parts(Parts::Each(shapes), Some(names), inside)
             }
-            Content::Enum(variants) => {
-                let variant = self.sent.variant(variants)?;
-                if self.back.variant(variants)?.name != variant.name {
-                    return Ok(Some(shape));
-                }
-                match variant.content {
-                    Some(inner) => self.inside(Step::Variant(variant.name.clone()), inner, depth),
-                    None => Ok(None),
-                }
-            }
-            Content::Primitive(_) | Content::Unknown => {
-                let (sent, back) = (self.sent.rest, self.back.rest);
-                self.sent.place(shape, depth).pass_over()?;
-                self.back.place(shape, depth).pass_over()?;
-                let sent = &sent[..sent.len() - self.sent.rest.len()];
-                let back = &back[..back.len() - self.back.rest.len()];
-                Ok((sent != back).then_some(shape))
+            Content::Enum(variants) => self.compare_variant(shape, variants, inside),
+            Content::Primitive(_) | Content::Unknown => self.compare_bytes(shape, depth),
+        }
+    }
+
+    fn compare_option(
+        &mut self,
+        whole: &'s Shape,
+        inner: &'s Shape,
+        depth: u32,
+    ) -> Result<Option<&'s Shape>, Trouble> {
+        match (self.sent.take::<bool>()?, self.back.take::<bool>()?) {
+            (true, true) => self.compare(inner, depth),
+            (sent, back) => Ok((sent != back).then_some(whole)),
+        }
+    }
+
+    fn compare_parts(
+        &mut self,
+        parts: Parts<'s>,
+        names: Option<&[Name]>,
+        depth: u32,
+    ) -> Result<Option<&'s Shape>, Trouble> {
+        for part in 0..parts.len() {
+            let step = names.map_or(Step::Part(part), |names| Step::Field(names[part].clone()));
+            if let Some(found) = self.inside(step, parts.get(part), depth)? {
+                return Ok(Some(found));
             }
         }
+        Ok(None)
+    }
+
+    fn compare_variant(
+        &mut self,
+        whole: &'s Shape,
+        variants: &'s [(Name, Shape)],
+        depth: u32,
+    ) -> Result<Option<&'s Shape>, Trouble> {
+        let variant = self.sent.variant(variants)?;
+        if self.back.variant(variants)?.name != variant.name {
+            return Ok(Some(whole));
+        }
+        let step = Step::Variant(variant.name.clone());
+        match variant.content {
+            Some(inner) => self.inside(step, inner, depth),
+            None => Ok(None),
+        }
+    }
+
+    fn compare_bytes(
+        &mut self,
+        shape: &'s Shape,
+        depth: u32,
+    ) -> Result<Option<&'s Shape>, Trouble> {
+        let (sent, back) = (self.sent.rest, self.back.rest);
+        self.sent.place(shape, depth).pass_over()?;
+        self.back.place(shape, depth).pass_over()?;
+        let sent = &sent[..sent.len() - self.sent.rest.len()];
+        let back = &back[..back.len() - self.back.rest.len()];
+        Ok((sent != back).then_some(shape))
     }
 
     /// The same one step further inside; where something is found, the step stays.

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::content::Content;
+use super::content::{Content, Parts};
 use super::difference::{ReadError, Step, Trouble};
 use super::shape::{Name, Primitive, Schema, Shape};
 use super::source::{Source, Variant, Whole};
@@ -50,102 +50,172 @@ impl<'t> Writer<'t> {
         to: &'t Shape,
         depth: u32,
     ) -> Result<(), Trouble> {
-        let schema = self.schema;
+        let (there, here, depth) = self.open(source, from, to, depth)?;
+        // Each case has its own function, which keeps the frame of this recursive function small.
+        match (there, here) {
+            (Content::Option(_), _) | (_, Content::Option(_)) => {
+                match self.write_option(source, (from, there), (to, here))? {
+                    Some((from, to)) => self.write(source, from, to, depth),
+                    None => Ok(()),
+                }
+            }
+            (Content::Sequence(from), Content::Sequence(to)) => {
+                self.write_elements(source, &[(from, to)], depth)
+            }
+            (Content::Map(key, value), Content::Map(to_key, to_value)) => {
+                self.write_elements(source, &[(key, to_key), (value, to_value)], depth)
+            }
+            (Content::Parts(there), Content::Parts(here)) if there.len() == here.len() => {
+                self.write_parts(source, there, here, depth)
+            }
+            (Content::Fields(names, shapes), Content::Fields(to_names, to_shapes)) => {
+                self.write_fields(source, (names, shapes), (to_names, to_shapes), depth)
+            }
+            (Content::Enum(there), Content::Enum(here)) => {
+                self.write_variant(source, there, here, depth)
+            }
+            _ => self.write_primitive(source, (from, there), (to, here)),
+        }
+    }
+
+    /// Returns the contents of both shapes, and the depth inside them.
+    fn open<'s>(
+        &self,
+        source: &mut Source<'_, 's>,
+        from: &'s Shape,
+        to: &'t Shape,
+        depth: u32,
+    ) -> Result<(Content<'s>, Content<'t>, u32), Trouble> {
         let (there, there_depth) = source.open(from, depth)?;
-        let (here, here_depth) = schema.content(to, depth)?;
+        let (here, here_depth) = self.schema.content(to, depth)?;
         source.spend((here_depth - depth) as usize)?;
-        let differs = |source: &Source<'_, '_>| {
-            Err(Trouble::differs(
-                source.schema.describe(from),
-                schema.describe(to),
-            ))
-        };
-        let depth = there_depth.max(here_depth);
+        Ok((there, here, there_depth.max(here_depth)))
+    }
+
+    /// Writes a primitive, or returns an error if the shapes are not compatible primitives.
+    fn write_primitive(
+        &mut self,
+        source: &mut Source<'_, '_>,
+        (from, there): (&Shape, Content<'_>),
+        (to, here): (&Shape, Content<'_>),
+    ) -> Result<(), Trouble> {
         match (there, here) {
             (Content::Primitive(there), Content::Primitive(here)) if there == here => {
                 let before = source.rest;
                 source.pass_primitive(there)?;
                 let len = before.len() - source.rest.len();
                 self.out.extend_from_slice(&before[..len]);
+                return Ok(());
             }
             (Content::Primitive(there), Content::Primitive(here)) => {
-                match source.whole_number(there)? {
-                    Some(number) if self.put_number(&number, here) => {}
-                    _ => return differs(source),
-                }
-            }
-            (Content::Option(from), Content::Option(to)) => {
-                let is_there: bool = source.take()?;
-                self.put(&is_there);
-                if is_there {
-                    self.write(source, from, to, depth)?;
-                }
-            }
-            (Content::Option(inner), _) => {
-                if !source.take()? {
-                    return Err(Trouble::differs("nothing", schema.describe(to)));
-                }
-                self.write(source, inner, to, depth)?;
-            }
-            (Content::Primitive(Primitive::Unit), Content::Option(_)) => self.put(&false),
-            (_, Content::Option(inner)) => {
-                self.put(&true);
-                self.write(source, from, inner, depth)?;
-            }
-            (Content::Sequence(from), Content::Sequence(to)) => {
-                let len: usize = source.take()?;
-                self.put(&len);
-                for _ in 0..len {
-                    let written = self.write(source, from, to, depth);
-                    written.map_err(|trouble| trouble.within(Step::Element))?;
-                }
-            }
-            (Content::Map(key, value), Content::Map(to_key, to_value)) => {
-                let len: usize = source.take()?;
-                self.put(&len);
-                for _ in 0..len {
-                    let written = self
-                        .write(source, key, to_key, depth)
-                        .and_then(|()| self.write(source, value, to_value, depth));
-                    written.map_err(|trouble| trouble.within(Step::Element))?;
-                }
-            }
-            (Content::Parts(there), Content::Parts(here)) if there.len() == here.len() => {
-                for part in 0..there.len() {
-                    let written = self.write(source, there.get(part), here.get(part), depth);
-                    written.map_err(|trouble| trouble.within(Step::Part(part)))?;
-                }
-            }
-            (Content::Fields(names, shapes), Content::Fields(to_names, to_shapes)) => {
-                self.write_fields(source, (names, shapes), (to_names, to_shapes), depth)?;
-            }
-            (Content::Enum(there), Content::Enum(here)) => {
-                let there = source.variant(there)?;
-                let within = |trouble: Trouble| trouble.within(Step::Variant(there.name.clone()));
-                let index = here.iter().position(|(here, _)| here == there.name);
-                source.spend(index.unwrap_or(here.len()) / NAMES_PER_STEP)?;
-                let index =
-                    index.ok_or_else(|| within(Trouble::differs("a variant", "unknown")))?;
-                self.put(&index);
-                match (there.content, Variant::new(&here[index]).content) {
-                    (None, None) => {}
-                    (Some(from), Some(to)) => {
-                        self.write(source, from, to, depth).map_err(within)?;
-                    }
-                    (None, Some(to)) => {
-                        let to = schema.describe(to);
-                        return Err(within(Trouble::differs("a variant alone", to)));
-                    }
-                    (Some(from), None) => {
-                        let from = source.schema.describe(from);
-                        return Err(within(Trouble::differs(from, "a variant alone")));
-                    }
+                if source
+                    .whole_number(there)?
+                    .is_some_and(|it| self.put_number(&it, here))
+                {
+                    return Ok(());
                 }
             }
             (Content::Unknown, _) | (_, Content::Unknown) => return Err(Trouble::unknown()),
-            _ => return differs(source),
+            _ => {}
+        }
+        Err(Trouble::differs(
+            source.schema.describe(from),
+            self.schema.describe(to),
+        ))
+    }
+
+    /// Converts the tag if either shape is an option. Returns the shapes of the inner value, if
+    /// there is one.
+    fn write_option<'s>(
+        &mut self,
+        source: &mut Source<'_, 's>,
+        (from, there): (&'s Shape, Content<'s>),
+        (to, here): (&'t Shape, Content<'t>),
+    ) -> Result<Option<(&'s Shape, &'t Shape)>, Trouble> {
+        let from = match there {
+            Content::Option(inner) => source.take::<bool>()?.then_some(inner),
+            Content::Primitive(Primitive::Unit) => None,
+            _ => Some(from),
+        };
+        match (from, here) {
+            (from, Content::Option(inner)) => {
+                self.put(&from.is_some());
+                Ok(from.map(|from| (from, inner)))
+            }
+            (Some(from), _) => Ok(Some((from, to))),
+            (None, _) => Err(Trouble::differs("nothing", self.schema.describe(to))),
+        }
+    }
+
+    /// Writes a sequence or a map, each of whose elements consists of `shapes`.
+    fn write_elements<'s>(
+        &mut self,
+        source: &mut Source<'_, 's>,
+        shapes: &[(&'s Shape, &'t Shape)],
+        depth: u32,
+    ) -> Result<(), Trouble> {
+        let len: usize = source.take()?;
+        self.put(&len);
+        for _ in 0..len {
+            for (from, to) in shapes {
+                let written = self.write(source, from, to, depth);
+                written.map_err(|trouble| trouble.within(Step::Element))?;
+            }
         }
         Ok(())
+    }
+
+    fn write_parts<'s>(
+        &mut self,
+        source: &mut Source<'_, 's>,
+        there: Parts<'s>,
+        here: Parts<'t>,
+        depth: u32,
+    ) -> Result<(), Trouble> {
+        for part in 0..there.len() {
+            let written = self.write(source, there.get(part), here.get(part), depth);
+            written.map_err(|trouble| trouble.within(Step::Part(part)))?;
+        }
+        Ok(())
+    }
+
+    fn write_variant<'s>(
+        &mut self,
+        source: &mut Source<'_, 's>,
+        there: &'s [(Name, Shape)],
+        here: &'t [(Name, Shape)],
+        depth: u32,
+    ) -> Result<(), Trouble> {
+        let there = source.variant(there)?;
+        let written = match self.write_variant_index(source, there, here) {
+            Ok(Some((from, to))) => self.write(source, from, to, depth),
+            other => other.map(drop),
+        };
+        written.map_err(|trouble| trouble.within(Step::Variant(there.name.clone())))
+    }
+
+    /// Writes the index of the variant with the same name, and returns the shapes of its content.
+    fn write_variant_index<'s>(
+        &mut self,
+        source: &mut Source<'_, 's>,
+        there: Variant<'s>,
+        here: &'t [(Name, Shape)],
+    ) -> Result<Option<(&'s Shape, &'t Shape)>, Trouble> {
+        let index = here.iter().position(|(here, _)| here == there.name);
+        source.spend(index.unwrap_or(here.len()) / NAMES_PER_STEP)?;
+        let index = index.ok_or_else(|| Trouble::differs("a variant", "unknown"))?;
+        self.put(&index);
+        match (there.content, Variant::new(&here[index]).content) {
+            (None, Some(to)) => Err(Trouble::differs(
+                "a variant alone",
+                self.schema.describe(to),
+            )),
+            (Some(from), None) => Err(Trouble::differs(
+                source.schema.describe(from),
+                "a variant alone",
+            )),
+            (from, to) => Ok(from.zip(to)),
+        }
     }
 
     /// Writes the fields that `to` has, in its order.

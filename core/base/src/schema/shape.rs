@@ -1,12 +1,13 @@
 //! The shape of a type as a value: what its encoding holds, by names.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use super::UNFOLD_DEPTH;
 use crate::id::{Digest, StreamId};
-use crate::wire::{self, DecodeError};
+use crate::wire::{self, DEPTH_MAX, DecodeError, Values};
 
 /// The longest encoding of a [`Schema`] that is sent, in bytes. A type with a longer one can be read by equal types alone.
 pub const SCHEMA_LEN_MAX: usize = 256 * 1_024;
@@ -15,6 +16,11 @@ pub const SCHEMA_LEN_MAX: usize = 256 * 1_024;
 const TYPES_MAX: usize = 4_096;
 /// The longest name in a [`Schema`] that is sent, in bytes: errors show them.
 const NAME_LEN_MAX: usize = 256;
+/// The maximum number of nested shapes in one named type. `Vec<Option<u8>>` has three.
+const NESTING_MAX: u32 = 32;
+/// The levels that the decoder allows, which suffice for [`NESTING_MAX`]: a shape takes up to three
+/// levels, and the list of types takes six.
+const DECODED_LEVELS: u32 = 3 * NESTING_MAX + 8;
 
 /// A name of a type, a field or a variant, as serde has it.
 pub type Name = Cow<'static, str>;
@@ -142,10 +148,12 @@ impl Schema {
         }
     }
 
-    /// The schema as bytes; `None` where it is longer than [`SCHEMA_LEN_MAX`], or has thousands of types or very long names.
+    /// Encodes the schema. Returns `None` if the encoding is longer than [`SCHEMA_LEN_MAX`], if the
+    /// schema has thousands of types or very long names, or if it is nested more deeply than
+    /// [`from_bytes`](Self::from_bytes) accepts.
     #[must_use]
     pub fn to_bytes(&self) -> Option<Vec<u8>> {
-        if !is_whole(&self.root, &self.types) {
+        if !is_whole(&self.root, &self.types) || !is_shallow(&self.root, &self.types) {
             return None;
         }
         let encoded = wire::encode(&(&self.root, &self.types)).ok()?;
@@ -155,17 +163,23 @@ impl Schema {
     /// The schema that `bytes` hold, which may come from anywhere.
     ///
     /// # Errors
-    /// [`DecodeError`] where they hold none.
+    /// Returns [`DecodeError::Unbounded`] if the schema is longer than [`SCHEMA_LEN_MAX`], if one
+    /// type nests more than 32 levels, or if a chain of named types is deeper than [`DEPTH_MAX`].
+    /// Recursion does not add to the depth. Returns another error if `bytes` are not a schema.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
         if bytes.len() > SCHEMA_LEN_MAX {
             return Err(DecodeError::Unbounded);
         }
-        let (root, types): (Shape, Vec<Type>) = wire::decode_bounded(bytes)?;
-        if is_whole(&root, &types) {
-            Ok(Self::new(root, types))
-        } else {
-            Err(DecodeError::Malformed(postcard::Error::SerdeDeCustom))
+        let mut values = Values::new(bytes);
+        let (root, types): (Shape, Vec<Type>) = values.next_inside(DEPTH_MAX - DECODED_LEVELS)?;
+        values.end()?;
+        if !is_whole(&root, &types) {
+            return Err(DecodeError::Malformed(postcard::Error::SerdeDeCustom));
         }
+        if !is_shallow(&root, &types) {
+            return Err(DecodeError::Unbounded);
+        }
+        Ok(Self::new(root, types))
     }
 
     /// Whether it is known what each place has.
@@ -409,6 +423,32 @@ fn is_whole(root: &Shape, types: &[Type]) -> bool {
         is_short(&it.name) && are_short && it.body.shapes().all(is_whole)
     };
     types.len() <= TYPES_MAX && is_whole(root) && types.iter().all(is_type_whole)
+}
+
+/// Returns whether a schema that [is whole](is_whole) is within the depth limits.
+///
+/// [`NESTING_MAX`] bounds the stack of all code that stays within one type. The depth of a named
+/// type is the length of its shortest path from the root, because no value can contain a type that
+/// is deeper than [`DEPTH_MAX`]. Recursive types have paths of any length, so code that follows
+/// named types must also count its depth or use a queue.
+fn is_shallow(root: &Shape, types: &[Type]) -> bool {
+    fn nesting(shape: &Shape) -> u32 {
+        1 + shape.inside().into_iter().map(nesting).max().unwrap_or(0)
+    }
+    let bodies = types.iter().flat_map(|it| it.body.shapes());
+    if bodies.chain([root]).any(|it| nesting(it) > NESTING_MAX) {
+        return false;
+    }
+    let (mut level, mut seen) = (vec![root], BTreeSet::new());
+    for _ in 0..DEPTH_MAX {
+        for shape in std::mem::take(&mut level) {
+            match shape {
+                Shape::Type(at) if seen.insert(*at) => level.extend(types[*at].body.shapes()),
+                shape => level.extend(shape.inside()),
+            }
+        }
+    }
+    level.is_empty()
 }
 
 fn is_short(name: &Name) -> bool {

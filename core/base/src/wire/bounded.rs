@@ -18,8 +18,11 @@ use serde::de::{
 
 use super::codec::DecodeError;
 
-/// So deep values nest: sequences, maps, tuples, structs, enums, options that are there and newtypes each count as one. A stack of
-/// 2 MiB has room for several times as many, also without optimisation.
+/// The maximum nesting depth of a value.
+///
+/// Each sequence, map, tuple, struct, enum, `Some` and newtype counts as one level. Without
+/// optimisation, a small type at this depth needs up to 256 KiB of stack, or up to 768 KiB if it is
+/// read with the schema of another type.
 pub const DEPTH_MAX: u32 = 256;
 
 /// So many elements of sequences and maps may be there beyond the number of bytes.

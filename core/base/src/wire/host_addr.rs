@@ -4,6 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use crate::text::escape;
+
 /// The longest name of a host (RFC 1035, section 2.3.4).
 const NAME_LEN_MAX: usize = 253;
 
@@ -38,7 +40,7 @@ impl FromStr for HostAddr {
     type Err = ParseHostAddrError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = || ParseHostAddrError(text.to_owned());
+        let wrong = || ParseHostAddrError(escape(text));
         let (name, port) = text.split_once(':').ok_or_else(wrong)?;
         let port = port.parse().ok().filter(|port| *port > 0);
         if name.len() > NAME_LEN_MAX || !name.split('.').all(is_label) || is_numeric(name) {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
-use smalti_base::wire;
+use smalti_base::{text, wire};
 
 use super::entry::{Commands, CommandsBuilder};
 
@@ -38,7 +38,7 @@ pub enum RestoreOutcome {
     /// A part before it is missing: another backup was begun, or this one was begun so long ago that it was forgotten.
     Interrupted,
     /// It is no state of this state machine. Nothing was changed.
-    Refused(String),
+    Refused(#[serde(deserialize_with = "text::deserialize")] String),
 }
 
 impl RestoreStep {

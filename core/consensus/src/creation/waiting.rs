@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
+use smalti_base::text;
 
 use crate::Difference;
 
@@ -18,7 +19,7 @@ pub enum Waiting {
     /// with the DHT.
     Searching,
     /// No quorum of the bootstrap list is reachable. Holds the unreachable addresses, names or ids.
-    Unreachable(Arc<[String]>),
+    Unreachable(#[serde(deserialize_with = "text::deserialize_list")] Arc<[String]>),
     /// The bootstrap list resolves to fewer nodes than this value of `bootstrap_expect`.
     Expected(u32),
     /// A bootstrap peer has no stored state and has not yet reached all other listed peers.
@@ -26,6 +27,7 @@ pub enum Waiting {
         /// The bootstrap peer.
         peer: PeerId,
         /// The listed peers that this node cannot reach.
+        #[serde(deserialize_with = "text::deserialize_list")]
         unreachable: Arc<[String]>,
     },
     /// This bootstrap peer has started without stored state and is waiting for members of existing

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use smalti_base::schema::{Difference, ReadError, SCHEMA_LEN_MAX, Schema, decode_as, recast};
-use smalti_base::wire;
 use smalti_base::wire::{DecodeError, Values};
+use smalti_base::{text, wire};
 use smalti_consensus::RestoreError;
 
 use super::{Label, SCHEMAS_MAX, Writer};
@@ -96,7 +96,7 @@ impl Reader {
         match self.writer.schema() {
             // The type refuses a value that its schema allows. That of another version may take it, and it was applied there.
             Some(schema) if recast(command, schema, schema).is_ok() => {
-                let path = schema.name().unwrap_or("command").to_owned();
+                let path = text::escape(schema.name().unwrap_or("command"));
                 here(path, "a value", error.to_string())
             }
             _ => Unread::ByAll,

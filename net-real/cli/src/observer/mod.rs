@@ -16,7 +16,7 @@ use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::report::{Answers, Names, printable};
+use self::report::{Answers, Names};
 pub(crate) use self::report::{Function, Group, Member, Peer, Report, Stream};
 #[cfg(test)]
 pub(crate) use self::report::{Reason, Unread};
@@ -155,7 +155,7 @@ impl Observer {
             answer.groups.iter().map(|it| Claim {
                 peer: *peer,
                 group: it.group,
-                name: printable(&it.name),
+                name: it.name.to_string(),
             })
         });
         claims.collect()

@@ -11,6 +11,7 @@ use smalti::network::{Inspection, WayTo};
 use smalti::streams::{HistoryReport, StreamReport, UnreadReport};
 use smalti::time::{Duration, WallTime};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
+use smalti_base::text;
 
 /// A member that is so many entries behind the others is worth a word.
 const BEHIND_MAX: u64 = 10_000;
@@ -158,7 +159,7 @@ impl From<&Unavailable> for Reason {
     fn from(reason: &Unavailable) -> Self {
         Self {
             code: reason.code(),
-            description: printable(&reason.to_string()),
+            description: text::escape(&reason.to_string()),
             remedy: reason.remedy(),
             is_candidate: matches!(reason, Unavailable::Forming(Some(_))),
         }
@@ -177,9 +178,9 @@ impl Names {
         told: impl Iterator<Item = &'a Inspection> + Clone,
     ) -> Self {
         let tags = told.clone().flat_map(|it| &it.tags);
-        let tags = tags.map(|(tag, name)| (*tag, printable(name)));
+        let tags = tags.map(|(tag, name)| (*tag, name.to_string()));
         let streams = told.flat_map(|it| &it.streams);
-        let streams = streams.map(|it| (it.stream, printable(&it.name)));
+        let streams = streams.map(|it| (it.stream, it.name.to_string()));
         Self {
             tags: tags
                 .chain(given.iter().map(|name| (name.into(), name.clone())))
@@ -199,11 +200,6 @@ impl Names {
         let name = self.streams.get(stream).cloned();
         name.unwrap_or_else(|| stream.to_string())
     }
-}
-
-/// A peer's words, without what a terminal would obey.
-pub(super) fn printable(text: &str) -> String {
-    text.chars().filter(|char| !char.is_control()).collect()
 }
 
 impl Report {
@@ -349,7 +345,7 @@ fn groups(answers: &Answers<'_>) -> Vec<Group> {
         });
         Some(Group {
             id,
-            name: printable(&latest.name),
+            name: latest.name.to_string(),
             leader: latest.leader,
             term: latest.term.0,
             committed,
@@ -405,7 +401,7 @@ fn streams(answers: &Answers<'_>, names: &Names) -> Vec<Stream> {
             unread.map(|it: &UnreadReport| Unread {
                 producer: *producer,
                 consumer: it.consumer,
-                difference: printable(&it.difference.to_string()),
+                difference: it.difference.to_string(),
             })
         });
         Stream {
@@ -451,7 +447,7 @@ fn functions(answers: &Answers<'_>) -> Vec<Function> {
         });
         Function {
             id,
-            name: printable(&reports[0].1.name),
+            name: reports[0].1.name.to_string(),
             handlers: handlers.iter().map(|it| it.0).collect(),
             callers: callers.iter().map(|it| it.0).collect(),
             calls_per_s: calls as f64 / answers.apart.as_secs_f64().max(0.001),

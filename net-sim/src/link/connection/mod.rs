@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, PeerId};
+use smalti_base::text;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
@@ -468,7 +469,7 @@ impl Connection {
                 self.notices.push_back(Notice::Datagram);
             }
             Frame::Close { code, reason } => {
-                let reason = reason.get(..REASON_LEN_MAX).unwrap_or(&reason).into();
+                let reason = text::escape_within(&reason, REASON_LEN_MAX).into();
                 self.close(ConnectionError::ClosedByPeer { code, reason });
             }
         }

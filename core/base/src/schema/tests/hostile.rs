@@ -1,10 +1,18 @@
 //! Schemas that no type has: a peer that sends one may send any. Work on them ends soon, and needs neither much memory nor a deep stack.
 
+use bytes::BytesMut;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::schema::shape::{Body, Name, Primitive, Shape, Type};
-use crate::schema::{Schema, decode_as, fit, recast};
+use crate::schema::{Copier, Fit, Schema, common, decode_as, difference, fit, lost, recast};
+use crate::text;
+use crate::wire::{self, DecodeError, Values};
+
+/// The stack for work on schemas alone. A Tokio worker thread has 2 MiB.
+const SCHEMA_STACK_LEN: usize = 256 << 10;
+/// The stack for values of the maximum depth, in a build without optimisation.
+const VALUE_STACK_LEN: usize = 768 << 10;
 
 const UNIT: Shape = Shape::Primitive(Primitive::Unit);
 /// The first type, which is the root.
@@ -45,6 +53,31 @@ fn chain(len: usize, last: &Shape, body: impl Fn(Shape) -> Body) -> Vec<Body> {
     (1..=len).map(|at| body(next(at))).collect()
 }
 
+/// Returns a cycle of types. The root is an enum of all of them, so that the schema is shallow.
+fn ring(len: usize, link: impl Fn(Shape) -> Shape) -> Vec<Body> {
+    let all = (1..=len).map(|at| newtype(Shape::Type(at))).collect();
+    let links = (1..=len).map(|at| Body::Struct(link(Shape::Type(at % len + 1))));
+    [variants(all)].into_iter().chain(links).collect()
+}
+
+fn named(name: &str, bodies: Vec<Body>) -> Schema {
+    let named = |body| Type {
+        name: name.to_owned().into(),
+        body,
+    };
+    Schema::new(ROOT, bodies.into_iter().map(named).collect())
+}
+
+/// Parses the encoding of a schema, which `to_bytes` might refuse to produce.
+fn parse(schema: &Schema) -> Result<Schema, DecodeError> {
+    Schema::from_bytes(&wire::encode(&(&schema.root, &schema.types)).unwrap())
+}
+
+fn on_stack(len: usize, run: impl FnOnce() + Send + 'static) {
+    let thread = std::thread::Builder::new().stack_size(len);
+    thread.spawn(run).unwrap().join().unwrap();
+}
+
 fn hostile() -> Vec<(&'static str, Vec<Body>)> {
     let one = |shape| vec![Body::Struct(shape)];
     let both = |shape: Shape| vec![shape.clone(), shape];
@@ -76,14 +109,8 @@ fn hostile() -> Vec<(&'static str, Vec<Body>)> {
             "2^60 variants",
             chain(60, &UNIT, |next| variants(vec![fields(both(next)), UNIT])),
         ),
-        (
-            "a long ring of options",
-            chain(4_000, &ROOT, |next| Body::Struct(option(next))),
-        ),
-        (
-            "a long ring of newtypes",
-            chain(4_000, &ROOT, |next| Body::Struct(newtype(next))),
-        ),
+        ("a long ring of options", ring(4_000, option)),
+        ("a long ring of newtypes", ring(4_000, newtype)),
         (
             "many enums",
             vec![
@@ -103,7 +130,21 @@ fn hostile() -> Vec<(&'static str, Vec<Body>)> {
             "many options",
             one(sequence(fields(vec![option(UNIT); 30_000]))),
         ),
-        ("deep options", one((0..200).fold(UNIT, |it, _| option(it)))),
+        ("deep options", one((0..31).fold(UNIT, |it, _| option(it)))),
+        ("a map of itself", one(maps(ROOT, 0))),
+        (
+            "a variant of itself",
+            vec![variants(vec![UNIT, fields(vec![ROOT])])],
+        ),
+        ("a long ring of sequences", ring(4_000, sequence)),
+        (
+            "a long ring of fields",
+            ring(4_000, |next| fields(vec![option(next)])),
+        ),
+        (
+            "a long ring of deep types",
+            ring(1_000, |next| (0..31).fold(next, |it, _| option(it))),
+        ),
         ("2^14 maps", one((0..14).fold(ROOT, maps))),
     ]
 }
@@ -137,31 +178,116 @@ fn read<T: DeserializeOwned>(schema: &Schema, data: &[&[u8]]) {
         assert!(read.is_err() || fit.is_readable);
     }
     let mut told = fit.differences.iter().map(ToString::to_string);
-    assert!(told.all(|text| text.len() < 100_000));
+    assert!(told.all(|text| text.len() < 4 * text::LEN_MAX));
 }
 
 #[test]
 fn work_on_any_schema_ends() {
-    let tree = Schema::of::<Tree>();
-    let data = [&[][..], &[1; 4_096], &[0xff; 64]];
-    for (name, bodies) in hostile() {
-        println!("{name}");
-        let named = |body| Type {
-            name: "T".repeat(50).into(),
-            body,
-        };
-        let schema = Schema::new(ROOT, bodies.into_iter().map(named).collect());
-        let schema = Schema::from_bytes(&schema.to_bytes().unwrap()).unwrap();
-        read::<Vec<Large>>(&schema, &data);
-        read::<Endless>(&schema, &data);
-        read::<Deep>(&schema, &data);
-        read::<Tree>(&schema, &data);
-        read::<IgnoredAny>(&schema, &data);
-        read::<serde_json::Value>(&schema, &data);
-        for data in data {
-            let _ = recast(data, &schema, &schema);
-            let _ = recast(data, &schema, tree);
-            let _ = recast(data, tree, &schema);
+    on_stack(VALUE_STACK_LEN, || {
+        let tree = Schema::of::<Tree>();
+        let data = [&[][..], &[1; 4_096], &[0xff; 64]];
+        for (name, bodies) in hostile() {
+            println!("{name}");
+            let schema = parse(&named(&"T".repeat(20), bodies)).unwrap();
+            read::<Vec<Large>>(&schema, &data);
+            read::<Endless>(&schema, &data);
+            read::<Deep>(&schema, &data);
+            read::<Tree>(&schema, &data);
+            read::<IgnoredAny>(&schema, &data);
+            read::<serde_json::Value>(&schema, &data);
+            for (from, to) in [(&schema, &schema), (&schema, tree), (tree, &schema)] {
+                data.iter().for_each(|data| drop(recast(data, from, to)));
+                difference(from, to, "value");
+            }
+            common(&schema, &[], tree);
+            for data in data {
+                lost(&schema, data, data);
+                let _ =
+                    Copier::new().copy(&mut Values::new(data), 0, &schema, &mut BytesMut::new());
+            }
         }
+    });
+}
+
+#[test]
+fn the_depth_is_bounded_when_a_schema_is_parsed() {
+    on_stack(SCHEMA_STACK_LEN, || {
+        let nested = |levels, inner| (1..levels).fold(inner, |it, _| fields(vec![it]));
+        let in_variant = |levels| vec![variants(vec![nested(levels, UNIT)])];
+        let chained = |len| chain(len, &UNIT, |next| Body::Struct(option(next)));
+        for (bodies, is_accepted) in [
+            (in_variant(32), true),
+            (in_variant(33), false),
+            (in_variant(80), false),
+            (chained(127), true),
+            (chained(128), false),
+            (
+                chain(100, &UNIT, |next| Body::Struct(nested(30, next))),
+                false,
+            ),
+        ] {
+            let schema = named("T", bodies);
+            assert_eq!(schema.to_bytes().is_some(), is_accepted);
+            let expected = is_accepted.then(|| schema.clone());
+            assert_eq!(parse(&schema), expected.ok_or(DecodeError::Unbounded));
+        }
+    });
+}
+
+#[test]
+fn cycles_of_different_lengths_are_compared_on_a_small_stack() {
+    on_stack(SCHEMA_STACK_LEN, || {
+        let [one, other] = [101, 103].map(|len| {
+            let bodies = chain(len, &ROOT, |next| Body::Struct(option(next)));
+            parse(&named("T", bodies)).unwrap()
+        });
+        assert_eq!(common(&one, &[], &other).digest(), one.digest());
+        assert_eq!(difference(&one, &other, "value").here, "another type");
+    });
+}
+
+#[test]
+fn the_common_schema_does_not_multiply_the_sizes_of_both_schemas() {
+    let with_fields = |shape: Shape| Body::Struct(fields(vec![shape; 500]));
+    let large = Body::Struct(fields(vec![UNIT; 10_000]));
+    let schema = named("T", vec![with_fields(Shape::Type(1)), large]);
+    let shared = common(&schema, &[], &named("T", vec![with_fields(UNIT)]));
+    assert!(shared.types.len() < 10, "{}", shared.types.len());
+    assert_eq!(shared.digest(), schema.digest());
+}
+
+#[test]
+fn the_deepest_value_that_its_own_type_reads_is_read_by_name() {
+    on_stack(VALUE_STACK_LEN, || {
+        let schema = Schema::of::<Tree>();
+        // `Tree::Named` is nested in its first field, and every other field is a leaf.
+        let value = |depth: usize| [vec![1; depth], vec![0; depth + 1]].concat();
+        let is_read = |depth: &usize| wire::decode_bounded::<Tree>(&value(*depth)).is_ok();
+        let depth = (100..300).rfind(is_read).unwrap();
+        let (deepest, too_deep) = (value(depth), value(depth + 2));
+        decode_as::<Tree>(&deepest, schema).unwrap();
+        decode_as::<IgnoredAny>(&deepest, schema).unwrap();
+        assert_eq!(recast(&deepest, schema, schema).unwrap(), deepest);
+        assert!(lost(schema, &deepest, &value(depth - 1)).is_some());
+        assert!(decode_as::<Tree>(&too_deep, schema).is_err());
+        assert!(recast(&too_deep, schema, schema).is_err());
+    });
+}
+
+#[test]
+fn names_in_errors_are_escaped() {
+    let schema = named("a\nb", vec![Body::Struct(UNIT)]);
+    let received = wire::encode(&("a\nb", "a\nb", "a\nb")).unwrap();
+    for text in [
+        fit::<Tree>(&schema).differences[0].to_string(),
+        Fit::none(&schema).differences[0].to_string(),
+        decode_as::<Tree>(&[], &schema).unwrap_err().to_string(),
+        difference(&schema, &schema, "value").to_string(),
+        difference(&schema, Schema::of::<Tree>(), "value").to_string(),
+        wire::decode::<crate::schema::Difference>(&received)
+            .unwrap()
+            .to_string(),
+    ] {
+        assert!(text.contains(r"a\nb") && !text.contains('\n'), "{text:?}");
     }
 }
