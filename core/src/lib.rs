@@ -37,6 +37,9 @@ pub mod runtime;
 mod store;
 pub mod streams;
 mod task;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod testing;
 pub mod tickets;
 pub mod witness;
 

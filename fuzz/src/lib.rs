@@ -8,11 +8,16 @@
 pub mod bonds;
 pub mod catalog_merge;
 pub mod collections;
+pub mod control_messages;
 pub mod overlay;
 pub mod raft;
+pub mod registrations;
 pub mod schema_read;
+pub mod schema_walk;
 mod script;
+mod small_stack;
 pub mod storage_recovery;
+pub mod stored_files;
 pub mod ticket_parse;
 pub mod wire_decode;
 
@@ -36,7 +41,7 @@ pub struct Target {
 }
 
 /// Every target.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 13] = [
     Target {
         name: "bonds",
         body: bonds::run,
@@ -53,6 +58,11 @@ pub const TARGETS: [Target; 9] = [
         seeds: collections::seeds,
     },
     Target {
+        name: "control_messages",
+        body: control_messages::run,
+        seeds: control_messages::seeds,
+    },
+    Target {
         name: "overlay",
         body: overlay::run,
         seeds: overlay::seeds,
@@ -63,14 +73,29 @@ pub const TARGETS: [Target; 9] = [
         seeds: raft::seeds,
     },
     Target {
+        name: "registrations",
+        body: registrations::run,
+        seeds: registrations::seeds,
+    },
+    Target {
         name: "schema_read",
         body: schema_read::run,
         seeds: schema_read::seeds,
     },
     Target {
+        name: "schema_walk",
+        body: schema_walk::run,
+        seeds: schema_walk::seeds,
+    },
+    Target {
         name: "storage_recovery",
         body: storage_recovery::run,
         seeds: storage_recovery::seeds,
+    },
+    Target {
+        name: "stored_files",
+        body: stored_files::run,
+        seeds: stored_files::seeds,
     },
     Target {
         name: "ticket_parse",

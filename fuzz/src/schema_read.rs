@@ -81,7 +81,7 @@ const READERS: [fn(&Schema, &[u8]); 5] = [
 pub fn run(input: &[u8]) {
     let mut script = Script::new(input);
     let reader = READERS[script.below(READERS.len())];
-    let len = usize::from(script.byte()) | usize::from(script.byte()) << 8;
+    let len = script.short();
     let (schema, data) = (script.take(len), script.rest());
     if let Ok(schema) = Schema::from_bytes(schema) {
         let bytes = schema.to_bytes().expect("it came from bytes");

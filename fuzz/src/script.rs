@@ -27,6 +27,17 @@ impl<'a> Script<'a> {
         usize::from(self.byte()) % bound
     }
 
+    /// Returns the next two bytes as a little-endian number.
+    pub(crate) fn short(&mut self) -> usize {
+        usize::from(self.byte()) | usize::from(self.byte()) << 8
+    }
+
+    /// Returns as many bytes as the next byte specifies.
+    pub(crate) fn bytes(&mut self) -> &'a [u8] {
+        let len = self.byte();
+        self.take(len.into())
+    }
+
     /// The next `len` bytes, or all that is left.
     pub(crate) fn take(&mut self, len: usize) -> &'a [u8] {
         let (taken, rest) = self.0.split_at(len.min(self.0.len()));

@@ -3,8 +3,9 @@
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_fuzz::{
-    Body, Seed, TARGETS, bonds, catalog_merge, collections, overlay, raft, schema_read,
-    storage_recovery, ticket_parse, wire_decode,
+    Body, Seed, TARGETS, bonds, catalog_merge, collections, control_messages, overlay, raft,
+    registrations, schema_read, schema_walk, storage_recovery, stored_files, ticket_parse,
+    wire_decode,
 };
 
 /// Inputs of each kind for the decoders, which take microseconds.
@@ -79,6 +80,26 @@ fn groups_that_are_created_hold_for_acts_of_a_seed() {
 #[test]
 fn recovery_holds_for_inputs_of_a_seed() {
     run_drawn(storage_recovery::run, &storage_recovery::seeds(), FILES);
+}
+
+#[test]
+fn control_messages_hold_for_inputs_of_a_seed() {
+    run_drawn(control_messages::run, &control_messages::seeds(), DECODED);
+}
+
+#[test]
+fn registrations_hold_for_inputs_of_a_seed() {
+    run_drawn(registrations::run, &registrations::seeds(), SCRIPTS);
+}
+
+#[test]
+fn schema_walkers_hold_for_inputs_of_a_seed() {
+    run_drawn(schema_walk::run, &schema_walk::seeds(), GROUPS);
+}
+
+#[test]
+fn stored_files_hold_for_inputs_of_a_seed() {
+    run_drawn(stored_files::run, &stored_files::seeds(), READ);
 }
 
 #[test]

@@ -8,7 +8,7 @@
 // take its messages is felt by the producer.
 
 mod answer;
-mod archive;
+pub(crate) mod archive;
 mod capacity;
 mod condition;
 mod consumer;

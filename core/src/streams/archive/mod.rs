@@ -5,6 +5,8 @@
 
 mod files;
 mod reading;
+#[cfg(feature = "testing")]
+pub(crate) mod testing;
 
 #[cfg(test)]
 mod tests;

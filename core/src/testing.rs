@@ -1,0 +1,31 @@
+//! Exposes private decoders to tests and fuzz targets.
+//!
+//! This module requires the `testing` feature. Applications do not need it.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use smalti_base::wire::{decode, encode};
+
+use crate::admin::{inspection, operations};
+use crate::relays;
+pub use crate::streams::archive::testing::StoredHistory;
+
+/// Decodes a message and encodes it again. Returns `None` if the bytes are not a message.
+pub type Transcoder = fn(&[u8]) -> Option<Vec<u8>>;
+
+/// The transcoder for admin commands and their responses.
+pub const ADMIN: Transcoder = transcode::<operations::Message>;
+/// The transcoder for inspection requests and reports.
+pub const INSPECTION: Transcoder = transcode::<inspection::Message>;
+/// The transcoder for the messages between a relay and its clients.
+pub const RELAY: Transcoder = transcode::<relays::Message>;
+
+/// The [`Transcoder`] for `T`.
+///
+/// # Panics
+/// Panics if a decoded value cannot be encoded.
+#[must_use]
+pub fn transcode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Vec<u8>> {
+    let value: T = decode(bytes).ok()?;
+    Some(encode(&value).expect("a decoded value can be encoded"))
+}

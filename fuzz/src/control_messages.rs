@@ -1,0 +1,197 @@
+//! Decodes admin commands, inspection reports, calls, relay messages and relay packets on a small
+//! stack. The first byte of the input selects the decoder.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use smalti_base::text::escape;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::{decode, encode};
+use smalti_core::functions::FunctionReport;
+use smalti_core::groups::{BackupError, GroupReport};
+use smalti_core::streams::{StreamReport, UnreadReport};
+use smalti_core::testing::{ADMIN, INSPECTION, RELAY, Transcoder, transcode};
+use smalti_discovery::paths::{HEADER_LEN, Incoming, Table, Way, is_made_up};
+use smalti_messaging::functions::{Described, Message, Refusal, Types};
+
+use crate::script::Script;
+use crate::{Body, Seed, small_stack};
+
+/// The name, the transcoder and the further checks of each kind of message.
+const MESSAGES: [(&str, Transcoder, Body); 4] = [
+    ("admin", ADMIN, admin),
+    ("inspection", INSPECTION, inspection),
+    ("call", transcode::<Message>, call),
+    ("relay", RELAY, |_| {}),
+];
+
+/// The body of the target.
+///
+/// # Panics
+/// Panics if a decoder violates one of its guarantees.
+pub fn run(input: &[u8]) {
+    small_stack::run(select, input);
+}
+
+fn select(input: &[u8]) {
+    let mut script = Script::new(input);
+    let Some((_, transcode, check)) = MESSAGES.get(script.below(MESSAGES.len() + 1)) else {
+        return relay_packets(script);
+    };
+    if let Some(encoded) = transcode(script.rest()) {
+        assert_eq!(transcode(&encoded).as_ref(), Some(&encoded));
+        check(&encoded);
+    }
+}
+
+fn assert_printable(text: &str) {
+    assert_eq!(text, escape(text));
+}
+
+fn assert_one_line(text: &impl ToString) {
+    assert!(!text.to_string().contains(char::is_control));
+}
+
+fn admin(message: &[u8]) {
+    // The error follows the tags of the message and of its result.
+    if let Some(Ok(error)) = message.get(2..).map(decode::<BackupError>) {
+        assert_one_line(&error);
+    }
+}
+
+fn inspection(message: &[u8]) {
+    let report = &message[1..];
+    if let Ok(group) = decode::<GroupReport>(report) {
+        assert_printable(&group.name);
+        group.unavailable.iter().for_each(assert_one_line);
+        group.conflict.iter().for_each(assert_one_line);
+    }
+    if let Ok(stream) = decode::<StreamReport>(report) {
+        assert_printable(&stream.name);
+    }
+    if let Ok(function) = decode::<FunctionReport>(report) {
+        assert_printable(&function.name);
+    }
+    if let Ok(unread) = decode::<UnreadReport>(report) {
+        assert_one_line(&unread.difference);
+    }
+    // The names of tags and voters follow an id. The transcoder has already decoded them once.
+    if let Ok((1 | 7, _, name)) = decode::<(u8, [u8; 32], String)>(message) {
+        assert_printable(&name);
+    }
+}
+
+type Payload = (Option<u32>, Vec<String>);
+
+fn call(message: &[u8]) {
+    let read = |described: &Described| {
+        let difference = described.difference::<Payload>();
+        difference.iter().for_each(assert_one_line);
+        for payload in [&[1, 7, 1, 1, b'\n'], message] {
+            if let Err(error) = described.read::<Payload>(Bytes::copy_from_slice(payload)) {
+                assert_one_line(&error);
+            }
+        }
+    };
+    match decode(message).expect("the message was decoded before") {
+        Message::Call(call) => call.request.iter().for_each(read),
+        Message::Described(types) => [types.reply, types.error].iter().for_each(read),
+        Message::Refused(refusal) => assert_one_line(&refusal),
+        _ => {}
+    }
+}
+
+/// Drives the path table of a node that relays and is relayed. A second table acts as the peer, so
+/// that the script can obtain probes with a valid proof.
+fn relay_packets(mut script: Script<'_>) {
+    let address = |script: &mut Script<'_>| SocketAddr::from(([10, 0, 0, script.byte() % 4], 7));
+    let (mut tables, mut now) = ([Table::default(), Table::default()], Instant::ZERO);
+    let (mut in_flight, mut ends) = (Vec::new(), Vec::new());
+    while !script.is_empty() {
+        let action = script.byte();
+        let table = &mut tables[usize::from(action & 1)];
+        let packet = match (action >> 1) % 6 {
+            0 => {
+                let way = Way {
+                    relay: address(&mut script),
+                    to_peer: script.byte().into(),
+                    from_peer: script.byte().into(),
+                    secret: [1; 32],
+                    candidates: vec![address(&mut script)],
+                };
+                let made_up = table.open(now, way);
+                assert!(table.send(now, &made_up).is_some());
+                continue;
+            }
+            1 => {
+                let routes = [script.byte().into(), script.byte().into()];
+                let both = [address(&mut script), address(&mut script)];
+                table.relay(now, routes, both);
+                ends.extend(both);
+                continue;
+            }
+            2 => {
+                let (from, to) = (address(&mut script), address(&mut script));
+                table.moved(from, to);
+                ends.push(to);
+                continue;
+            }
+            3 => {
+                now += Duration::from_millis(300) * script.byte().into();
+                in_flight = table.due(now, || 1);
+                assert!(table.next_due(now) > now);
+                continue;
+            }
+            4 => match in_flight.pop() {
+                Some((_, packet, len)) => packet[..len].to_vec(),
+                None => continue,
+            },
+            _ => script.bytes().to_vec(),
+        };
+        let (from, before) = (address(&mut script), in_flight.len());
+        let _ = table.knows(&packet);
+        match table.take(now, from, &packet, None, || 1, &mut in_flight) {
+            Incoming::Quic(peer) => assert!(is_made_up(&peer) && packet.len() > HEADER_LEN),
+            Incoming::Forward(to, _) => assert!(ends.contains(&to)),
+            Incoming::Done => {}
+        }
+        // A packet cannot direct traffic at a third party.
+        let replies = &in_flight[before..];
+        assert!(replies.len() <= 2 && replies.iter().all(|(to, ..)| *to == from));
+    }
+}
+
+/// Returns a message of every variant, and a script for relay packets.
+///
+/// # Panics
+/// Panics if a seed cannot be encoded.
+#[must_use]
+pub fn seeds() -> Vec<Seed> {
+    let mut seeds = Vec::new();
+    // The variants are found by decoding, so that the seeds follow changes of the private enums.
+    for (choice, (name, transcode, _)) in (0..).zip(MESSAGES) {
+        for (variant, filler) in (0..16).flat_map(|variant| [(variant, 0), (variant, 1)]) {
+            let padded = |len| [vec![variant], vec![filler; len]].concat();
+            if let Some(message) = (0..512).map(padded).find(|it| transcode(it).is_some()) {
+                let input = [vec![choice], message].concat();
+                seeds.push((format!("{name}-{variant}-{filler}"), input));
+            }
+        }
+    }
+    let types = Types {
+        reply: Described::of::<(Option<u64>, Vec<String>)>(),
+        error: Described::of::<Refusal>(),
+    };
+    let described = encode(&(2_u8, Message::Described(types)));
+    seeds.push(("call-described".to_owned(), described.expect("it encodes")));
+    let packets = [
+        &[4][..],
+        // Both ends open a path, and exchange probes and answers.
+        &[0, 0, 1, 2, 2, 1, 0, 2, 1, 1, 6, 0, 9, 1, 8, 2, 8, 2],
+        // A data packet arrives, and another one is relayed.
+        &[10, 9, 0x20, 0, 0, 0, 0, 0, 0, 2, 7, 0],
+        &[2, 5, 6, 1, 2, 10, 9, 0x20, 0, 0, 0, 0, 0, 0, 5, 7, 1],
+    ];
+    seeds.push(("relay-packets".to_owned(), packets.concat()));
+    seeds
+}
