@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_consensus::keys::{AdminSession, MemberProof, OperatorKeys, OperatorProof};
 
@@ -28,6 +29,9 @@ const PART_LEN: usize = 64 << 10;
 
 /// The longest backup that is taken in, in bytes.
 const BACKUP_LEN_MAX: usize = 4 << 30;
+
+/// The time after which a transfer without progress fails. It includes taking a large backup.
+const PART_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The protocol between operators and nodes.
 pub(crate) struct Operations;
@@ -198,13 +202,15 @@ async fn obey(
         Command::Backup if is_accepted => {
             let taken = groups.backup(group).await;
             let end = match taken {
-                Ok(backup) => send_parts(link, &backup, &mut |_| {}).await.map(Ok)?,
+                Ok(backup) => send_parts(groups.tasks(), link, &backup, &mut |_| {})
+                    .await
+                    .map(Ok)?,
                 Err(error) => Err(error),
             };
             link.send(&Message::End(end)).await
         }
         Command::Restore if is_accepted => {
-            let received = recv_parts(link, &mut |_| {}).await;
+            let received = recv_parts(groups.tasks(), link, &mut |_| {}).await;
             // The operator controls how long the upload takes, and its ticket may have expired.
             if let Err(why) = authorized().await {
                 tracing::warn!(%operator, group = %short, ?command, %why, "admin command refused");
@@ -272,14 +278,19 @@ fn session(link: &Link<Operations>, group: GroupId) -> Result<AdminSession, Link
 
 /// Sends a backup; `told` learns how many bytes are on their way.
 async fn send_parts(
+    tasks: &Tasks,
     link: &mut Link<Operations>,
     backup: &Backup,
     told: &mut (dyn FnMut(usize) + Send),
 ) -> Result<(), LinkError> {
-    let bytes = backup.to_bytes();
+    let (bytes, peer) = (backup.to_bytes(), link.peer());
     for start in (0..bytes.len()).step_by(PART_LEN) {
         let end = bytes.len().min(start + PART_LEN);
-        link.send(&Message::Part(bytes.slice(start..end))).await?;
+        let part = Message::Part(bytes.slice(start..end));
+        let sent = tasks
+            .timeout(PART_TIMEOUT, "backup part", link.send(&part))
+            .await;
+        sent.ok_or(LinkError::Unanswered { peer })??;
         told(end);
     }
     Ok(())
@@ -287,12 +298,16 @@ async fn send_parts(
 
 /// Takes in a backup; `told` learns how many bytes are there.
 async fn recv_parts(
+    tasks: &Tasks,
     link: &mut Link<Operations>,
     told: &mut (dyn FnMut(usize) + Send),
 ) -> Result<Backup, OperationError> {
     let mut bytes = BytesMut::new();
     loop {
-        match link.recv().await? {
+        let next = tasks
+            .timeout(PART_TIMEOUT, "backup part", link.recv())
+            .await;
+        match next.transpose()?.flatten() {
             Some(Message::Part(part)) if bytes.len() + part.len() > BACKUP_LEN_MAX => {
                 return Err(NotABackup::TooLong.into());
             }
@@ -357,7 +372,7 @@ impl<'a> Client<'a> {
         progress: &mut (dyn FnMut(usize) + Send),
     ) -> Result<Backup, OperationError> {
         let (mut link, _) = self.request(Command::Backup).await?;
-        recv_parts(&mut link, progress).await
+        recv_parts(self.groups.tasks(), &mut link, progress).await
     }
 
     pub(crate) async fn restore(
@@ -366,7 +381,7 @@ impl<'a> Client<'a> {
         progress: &mut (dyn FnMut(usize) + Send),
     ) -> Result<(), OperationError> {
         let (mut link, _) = self.request(Command::Restore).await?;
-        send_parts(&mut link, backup, progress).await?;
+        send_parts(self.groups.tasks(), &mut link, backup, progress).await?;
         link.send(&Message::End(Ok(()))).await?;
         match link.recv().await? {
             Some(Message::End(done)) => Ok(done?),

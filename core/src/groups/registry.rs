@@ -307,6 +307,10 @@ impl Groups {
         self.0.switchboard.stats().violations
     }
 
+    pub(crate) fn tasks(&self) -> &Tasks {
+        &self.0.tasks
+    }
+
     pub(super) fn rng(&self) -> ChaCha8Rng {
         ChaCha8Rng::from_seed(self.0.tasks.runtime().seed("group"))
     }

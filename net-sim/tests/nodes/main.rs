@@ -16,6 +16,7 @@ mod stream_types;
 mod stream_violations;
 mod streams;
 mod synchronisation;
+mod threat_model;
 mod ticket_calls;
 mod ticket_renewal;
 mod tickets;

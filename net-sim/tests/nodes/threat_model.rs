@@ -1,0 +1,356 @@
+//! Performs every operation as every party, and compares the results with `SECURITY.md`.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::SinkExt;
+use smalti_base::id::{GroupId, PeerId, StoreId};
+use smalti_base::time::WallTime;
+use smalti_base::unique_id;
+use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::declare::FunctionDef;
+use smalti_core::groups::{GroupCredentials, WriteKey};
+use smalti_core::network::Access;
+use smalti_core::tickets::{
+    Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
+};
+use smalti_core::{GroupKey, Network, NetworkBuilder, StreamConsumer, StreamProducer};
+use smalti_discovery::paths::Reachable;
+use smalti_sim::{AppResult, Nat, Simulation, sleep, timeout};
+
+const DOCUMENT: &str = include_str!("../../../SECURITY.md");
+
+const SECRET: &str = "the secret of the threat model's network";
+const GROUP_KEY: GroupKey = GroupKey::from_bytes([1; 32]);
+const PRICES: StoreId = unique_id!("prices");
+/// A collection that the servers never create.
+const FRESH: StoreId = unique_id!("fresh");
+/// The time after which an operation counts as denied.
+const PATIENCE: Duration = Duration::from_secs(20);
+const FOREVER: Duration = Duration::from_secs(100_000);
+
+smalti_core::stream!(Orders = u8, "orders", require_ticket Staff);
+smalti_core::stream!(Reports = u8, "reports", require_ticket Staff);
+smalti_core::stream!(News = u8, "news");
+smalti_core::function!(Pay = fn(u8) -> u8, "pay", require_ticket Staff);
+smalti_core::function!(Audit = fn(u8) -> u8, "audit", require_ticket Staff);
+
+/// Accepts a ticket until the time that the ticket contains.
+struct Staff;
+
+impl TicketValidator for Staff {
+    fn class(&self) -> TicketClass {
+        unique_id!("staff")
+    }
+
+    fn validate(&self, ticket: &[u8], _: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
+        let until = ticket.try_into().map(u64::from_le_bytes);
+        let until = until.map_err(|_| InvalidTicket::new("wrong length"))?;
+        Ok(Expiration::At(WallTime::from_micros(until)))
+    }
+}
+
+async fn add_ticket(network: &Network, lifetime: Duration) -> AppResult {
+    let until = (network.clock().wall() + lifetime).as_micros();
+    let ticket = Ticket::new(Staff.class(), until.to_le_bytes().to_vec());
+    Ok(network.discovery().add_ticket(ticket).await?)
+}
+
+fn write_key() -> WriteKey {
+    WriteKey::from_bytes([2; 32])
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Party {
+    has_secret: bool,
+    has_group_key: bool,
+    has_write_key: bool,
+    ticket_lifetime: Option<Duration>,
+    is_operator: bool,
+}
+
+impl Party {
+    fn named(name: &str) -> Self {
+        match name {
+            "Stranger" => Self::default(),
+            "Member" => Self {
+                has_secret: true,
+                ..Self::default()
+            },
+            "Reader" => Self {
+                has_group_key: true,
+                ticket_lifetime: Some(FOREVER),
+                ..Self::named("Member")
+            },
+            "Writer" => Self {
+                has_write_key: true,
+                ..Self::named("Reader")
+            },
+            "Expired" => Self {
+                ticket_lifetime: Some(Duration::from_secs(10)),
+                ..Self::named("Writer")
+            },
+            "Operator" => Self {
+                is_operator: true,
+                ..Self::named("Member")
+            },
+            _ => panic!("the test does not know the party {name}"),
+        }
+    }
+
+    /// Returns the configuration with every key that the party has.
+    fn config(self) -> CollectionConfig {
+        let mut config = CollectionConfig::default().with_write_verifier(write_key().verifier());
+        if self.has_group_key {
+            config = config.with_secret(GROUP_KEY);
+        }
+        if self.has_write_key {
+            config = config.with_write_secret(write_key());
+        }
+        config
+    }
+}
+
+/// The observations of the servers, and the results of the party.
+#[derive(Default)]
+struct Board {
+    prices: Option<GroupId>,
+    groups: Vec<GroupId>,
+    seen: BTreeSet<&'static str>,
+    protocols: BTreeMap<String, Access>,
+    results: Vec<bool>,
+}
+
+type Shared = Rc<RefCell<Board>>;
+
+/// A node that only holds the collection, and names no operators.
+async fn replica(network: Network) -> AppResult {
+    add_ticket(&network, FOREVER).await?;
+    let config = Party::named("Writer").config().require_ticket(Staff);
+    let _prices = Map::<u8, u8>::writer_with_config(&network, PRICES, config).await?;
+    pending().await
+}
+
+/// A node that offers everything, and names its operators.
+async fn server(network: Network, board: Shared) -> AppResult {
+    add_ticket(&network, FOREVER).await?;
+    let config = || Party::named("Writer").config().require_ticket(Staff);
+    let prices = Map::<u8, u8>::online_writer_with_config(&network, PRICES, config()).await?;
+    prices.insert(0, 0).await?;
+    let protocols = network.protocols().into_iter();
+    board.borrow_mut().protocols = protocols
+        .filter_map(|(alpn, access)| Some((alpn.as_str().split('/').nth(2)?.to_owned(), access)))
+        .collect();
+    board.borrow_mut().prices = network.groups().joined().first().copied();
+    let _fresh = Map::<u8, u8>::writer_with_config(&network, FRESH, config().join_only()).await?;
+    board.borrow_mut().groups = network.groups().joined();
+    let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
+    let (mut orders, mut news) = (
+        Orders::producer(&network).build()?,
+        News::producer(&network).build()?,
+    );
+    let (mut reports, audit) = (
+        Reports::consumer(&network).build()?,
+        Audit::caller(&network).build(),
+    );
+    let second = Duration::from_secs(1);
+    loop {
+        timeout(second, orders.send(0)).await.transpose()?;
+        timeout(second, news.send(0)).await.transpose()?;
+        let observations = [
+            ("report", timeout(second, reports.recv()).await.is_some()),
+            (
+                "audit",
+                matches!(timeout(second, audit.call(0)).await, Some(Ok(_))),
+            ),
+            ("write", prices.contains_key(&1)),
+            ("gossip", network.discovery().catalog().peers_count() > 1),
+        ];
+        let seen = observations.into_iter().filter(|(_, is_seen)| *is_seen);
+        board.borrow_mut().seen.extend(seen.map(|(name, _)| name));
+        sleep(second).await;
+    }
+}
+
+async fn until(condition: impl Fn() -> bool) -> AppResult {
+    while !condition() {
+        sleep(Duration::from_millis(200)).await;
+    }
+    Ok(())
+}
+
+/// Completes successfully if the operation has taken effect. A party never checks its own ticket.
+async fn perform(
+    operation: &str,
+    (network, party): (&Network, Party),
+    [server, replica]: [PeerId; 2],
+    board: &Shared,
+) -> AppResult {
+    let observed = |name: &'static str| until(move || board.borrow().seen.contains(name));
+    let backup = async |node| -> AppResult {
+        let mut credentials = GroupCredentials::new(board.borrow().prices.ok_or("no group")?);
+        if party.has_group_key {
+            credentials = party
+                .config()
+                .credentials(PRICES, board.borrow().prices.ok_or("no group")?);
+        }
+        network.backup(node, credentials, |_| {}).await?;
+        Ok(())
+    };
+    match operation {
+        "Join the network" => observed("gossip").await,
+        "Read the catalog" => until(|| network.discovery().catalog().get(&replica).is_some()).await,
+        "Inspect a node" => Ok(network.inspect(server).await.map(drop)?),
+        "Read a node's tickets" => {
+            // The consumer accepts the message only after it has validated the producer's ticket.
+            let mut news = News::consumer(network).require_ticket(Staff).build()?;
+            Ok(news.recv().await.map(drop).ok_or("the node has stopped")?)
+        }
+        "Use a relay" => {
+            until(|| {
+                Reachable::of(&network.discovery().me())
+                    .through
+                    .contains(&server)
+            })
+            .await
+        }
+        "Consume the stream" => {
+            let mut orders = Orders::consumer(network).build()?;
+            Ok(orders
+                .recv()
+                .await
+                .map(drop)
+                .ok_or("the node has stopped")?)
+        }
+        "Produce the stream" => {
+            let mut reports = Reports::producer(network).build()?;
+            reports.send(0).await?;
+            observed("report").await
+        }
+        "Call the function" => Ok(Pay::caller(network).build().call(0).await.map(drop)?),
+        "Serve the function" => {
+            let _audit = Audit::handler(network).serve(async |amount, _| Ok(amount))?;
+            observed("audit").await
+        }
+        "Read the collection" => {
+            let prices = Map::<u8, u8>::reader_with_config(network, PRICES, party.config()).await?;
+            until(|| prices.contains_key(&0)).await
+        }
+        "Write to the collection" => {
+            let prices =
+                Map::<u8, u8>::online_writer_with_config(network, PRICES, party.config()).await?;
+            prices.insert(1, 1).await?;
+            observed("write").await
+        }
+        "Create the collection" => {
+            let _fresh =
+                Map::<u8, u8>::online_writer_with_config(network, FRESH, party.config()).await?;
+            // With other keys, the same name denotes another group.
+            let is_real = |group: &GroupId| board.borrow().groups.contains(group);
+            until(|| network.groups().joined().iter().any(is_real)).await
+        }
+        "Run admin commands, operators named" => backup(server).await,
+        "Run admin commands, no operators named" => backup(replica).await,
+        _ => panic!("the test does not know the operation {operation}"),
+    }
+}
+
+/// Returns whether `party` can perform each of `operations`, and the protocols of a node.
+fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String, Access>) {
+    let closed = |builder: NetworkBuilder| builder.with_network_secret(SECRET);
+    let (board, operations) = (Shared::default(), operations.to_vec());
+    let simulation = Simulation::new(1)
+        .without_tokio_timers()
+        .duration(Duration::from_secs(1_800));
+    let operator = simulation.peer_id(if party.is_operator {
+        "party"
+    } else {
+        "another"
+    });
+    let nodes = ["server", "replica"].map(|name| simulation.peer_id(name));
+    let (of_server, of_party) = (board.clone(), board.clone());
+    let with_operator = move |builder| closed(builder).with_relaying().with_operators([operator]);
+    let with_secret = move |builder| {
+        if party.has_secret {
+            closed(builder)
+        } else {
+            builder
+        }
+    };
+    let act = move |network: Network| {
+        let (board, operations) = (of_party.clone(), operations.clone());
+        async move {
+            if let Some(lifetime) = party.ticket_lifetime {
+                add_ticket(&network, lifetime).await?;
+            }
+            until(|| board.borrow().prices.is_some()).await?;
+            sleep(PATIENCE).await;
+            for operation in operations {
+                let result = timeout(
+                    PATIENCE,
+                    perform(operation, (&network, party), nodes, &board),
+                )
+                .await;
+                board
+                    .borrow_mut()
+                    .results
+                    .push(matches!(result, Some(Ok(()))));
+                // The node leaves the collection before the next operation opens it again.
+                sleep(Duration::from_secs(10)).await;
+            }
+            Ok(())
+        }
+    };
+    simulation
+        .service_with("server", with_operator, move |network| {
+            server(network, of_server.clone())
+        })
+        .service_with("replica", closed, replica)
+        .host_with("party", with_secret, act)
+        // The simulator supports relays only in a network with a NAT.
+        .behind("party", Nat::FullCone)
+        .run()
+        .unwrap_or_else(|error| panic!("{party:?}: {error}"));
+    let board = board.take();
+    (board.results, board.protocols)
+}
+
+#[test]
+fn every_party_can_do_exactly_what_the_threat_model_says() {
+    let lines = DOCUMENT
+        .lines()
+        .skip_while(|it| !it.starts_with("| Operation |"));
+    let cells = |line: &'static str| line.trim_matches('|').split('|').map(str::trim).collect();
+    let table: Vec<Vec<&str>> = lines
+        .take_while(|it| it.starts_with('|'))
+        .map(cells)
+        .collect();
+    let (header, rows) = (&table[0], &table[2..]);
+    let operations: Vec<&str> = rows.iter().map(|row| row[0]).collect();
+    let (mut wrong, mut protocols) = (Vec::new(), BTreeMap::new());
+    for (column, name) in header.iter().enumerate().skip(2) {
+        let results;
+        (results, protocols) = run(Party::named(name), &operations);
+        assert_eq!(results.len(), rows.len());
+        for (row, is_allowed) in rows.iter().zip(results) {
+            if row[column] != if is_allowed { "yes" } else { "no" } {
+                wrong.push(format!("{name}: {}: expected {}", row[0], row[column]));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+
+    // Each protocol is in the table, and denies a member exactly if it declares a further check.
+    let member = header.iter().position(|it| *it == "Member").unwrap();
+    assert!(!protocols.is_empty());
+    for (protocol, access) in protocols {
+        let rows = rows
+            .iter()
+            .filter(|row| row[1].trim_matches('`') == protocol);
+        let allowed: BTreeSet<bool> = rows.map(|row| row[member] == "yes").collect();
+        assert_eq!(allowed, [access == Access::Network].into(), "{protocol}");
+    }
+}
