@@ -29,8 +29,8 @@ pub const BOOTSTRAP_MAX: usize = 64;
 pub struct Config {
     /// Peers to join the network through. Default: none, so others must dial this node.
     pub bootstrap: Vec<BootstrapPeer>,
-    /// Peers that the node knew when it last ran: it looks for them too until it has heard of them. They are not
-    /// part of the bootstrap quorum.
+    /// Peers that the node knew when it last ran: it looks for them too until it has heard of them.
+    /// They are not part of the bootstrap quorum.
     #[doc(hidden)]
     pub remembered: Vec<PeerAddr>,
     /// Tags that the node starts with. Default: none.

@@ -185,8 +185,8 @@ impl<C: Collection> Reader<C> {
         changes.map(GenerationChange::new).collect()
     }
 
-    /// Leaves the collection permanently, and deletes this node's copy. All handles on this node stop
-    /// working. See [`Group::leave`](crate::Group::leave) for details.
+    /// Leaves the collection permanently, and deletes this node's copy. All handles on this node
+    /// stop working. See [`Group::leave`](crate::Group::leave) for details.
     ///
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a

@@ -229,8 +229,8 @@ impl Groups {
     /// Puts a backup in place of the state of a group that this node is in, on all members at the same moment. **What was written since the backup was taken is
     /// lost**, unless another backup has it. Commands that come later find the state of the backup. It may be of another group, where both hold the same.
     ///
-    /// If the node is waiting for a group that no longer exists, the restore [creates](Self::create)
-    /// the group. No member becomes ready before the backup is in place.
+    /// If the node is waiting for a group that no longer exists, the restore
+    /// [creates](Self::create) the group. No member becomes ready before the backup is in place.
     ///
     /// The members of a durable group first write their current state to a `.backup` file in their
     /// data directories.

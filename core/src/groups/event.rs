@@ -27,8 +27,8 @@ pub enum GroupEvent {
     Refused(PeerId, Refusal),
     /// The node belongs to this generation of the group now.
     Joined(Generation),
-    /// The node has left a generation that was deleted while the node was down, or that has lost its
-    /// quorum before the node received any entry.
+    /// The node has left a generation that was deleted while the node was down, or that has lost
+    /// its quorum before the node received any entry.
     LeftGeneration(Generation),
     /// It follows this leader now, which may be itself; `None` while it knows of none.
     Leader(Option<PeerId>),

@@ -23,7 +23,8 @@ pub enum Operation {
     /// entry are rejected. **Repeat the command on every member that stops at the entry.** See
     /// [`GroupBuilder::skip_entry`](super::GroupBuilder::skip_entry).
     Skip(Position),
-    /// Creates an empty group without a bootstrap quorum. See [`Groups::create`](super::Groups::create).
+    /// Creates an empty group without a bootstrap quorum. See
+    /// [`Groups::create`](super::Groups::create).
     Create,
     /// Deletes the group on all nodes, and waits for the bootstrap quorum. See
     /// [`Group::delete`](super::Group::delete).

@@ -155,8 +155,8 @@ impl Groups {
     /// method returns once the creation has begun; wait for [`online`](super::When::online).
     ///
     /// # Errors
-    /// [`OperationRefused::Exists`] if the node belongs to a generation or a member was alive in the
-    /// last 60 s, and [`OperationRefused::NotAMember`] if the node has not joined the group.
+    /// [`OperationRefused::Exists`] if the node belongs to a generation or a member was alive in
+    /// the last 60 s, and [`OperationRefused::NotAMember`] if the node has not joined the group.
     pub fn create(&self, group: GroupId) -> Result<(), OperationRefused> {
         self.force_creation(group, false)
     }

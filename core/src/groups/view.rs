@@ -47,9 +47,9 @@ pub struct GroupStatus {
     /// How many commands of clients have been applied in this generation of the group, by all
     /// members alike.
     pub commands: u64,
-    /// Whether the node knows the leader and has applied all writes that were acknowledged before it
-    /// found that leader. A node first becomes online only once it no longer
-    /// [awaits a vote](Self::awaits_vote).
+    /// Whether the node knows the leader and has applied all writes that were acknowledged before
+    /// it found that leader. A node first becomes online only once it no longer [awaits a
+    /// vote](Self::awaits_vote).
     pub is_online: bool,
     /// Whether the node is caught up, but not online yet because the group may need it as a voter.
     /// Commands and queries already work. This usually lasts a few round trips, or up to 5 s if a

@@ -197,8 +197,9 @@ impl NetworkBuilder {
     /// only on loopback. A node does not wait by default if no member can have listed it before,
     /// which requires a generated key and either an ephemeral port or a network without a secret.
     ///
-    /// Set the wait to zero if the bootstrap list covers every member. Otherwise, a wait that is too
-    /// short can create a second generation of a group after all bootstrap peers have restarted.
+    /// Set the wait to zero if the bootstrap list covers every member. Otherwise, a wait that is
+    /// too short can create a second generation of a group after all bootstrap peers have
+    /// restarted.
     ///
     /// # Examples
     /// ```
@@ -229,8 +230,9 @@ impl NetworkBuilder {
     /// Does not look for other nodes where there is no bootstrap peer. Default: it looks for those in its local network, by multicast DNS, and is found by them. It sends
     /// to the networks of its [addresses](Self::with_addresses) alone, shows the node's id and addresses there, and takes what it finds for a hint of whom to dial.
     ///
-    /// A node that looks for others creates no group before it has looked for 2 s, so that nodes that start together create it together. Tests whose nodes are not to
-    /// meet those of others say this.
+    /// A node that looks for others creates no group before it has looked for 2 s, so that nodes
+    /// that start together create it together. Tests whose nodes are not to meet those of others
+    /// say this.
     pub const fn no_auto_bootstrap(mut self) -> Self {
         self.searches_nearby = false;
         self
@@ -240,8 +242,10 @@ impl NetworkBuilder {
     /// other anywhere. The entry lies under a key that follows from both, and is encrypted; without a [secret](Self::with_network_secret) whoever knows the name can read and
     /// write it. It has the node's addresses, and the one that the directory's nodes see, with the port that this node listens on. Default: it does not.
     ///
-    /// Nodes see each other there after some seconds, so one without bootstrap peers looks for 16 s before it creates a group. The search has a UDP socket of its own, port 6881
-    /// where that is free, and takes part in the directory. An entry stays there for up to two hours after its node has gone.
+    /// Nodes see each other there after some seconds, so one without bootstrap peers looks for 16 s
+    /// before it creates a group. The search has a UDP socket of its own, port 6881 where that is
+    /// free, and takes part in the directory. An entry stays there for up to two hours after its
+    /// node has gone.
     pub const fn with_dht(mut self) -> Self {
         self.uses_dht = true;
         self

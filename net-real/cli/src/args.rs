@@ -227,8 +227,8 @@ pub(crate) enum GroupCommand {
     },
     /// Replace the state of a group with a backup
     ///
-    /// Writes since the backup are lost. If the nodes are waiting for a group that no longer exists,
-    /// the group is created from the backup.
+    /// Writes since the backup are lost. If the nodes are waiting for a group that no longer
+    /// exists, the group is created from the backup.
     ///
     /// Example: smalti group restore orders orders.backup --operator-key-file operator.key
     Restore {

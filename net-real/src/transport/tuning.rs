@@ -53,8 +53,8 @@ const DATAGRAM_BUFFER_LEN: usize = 256 * 1_024;
 /// The bytes that a peer may send before it is admitted, which is enough for a hello.
 const UNADMITTED_WINDOW: u32 = 4 * 1_024;
 
-/// The datagram buffer of a node's connections, in bytes. Nodes send only empty datagrams, as pings,
-/// and quinn cannot enlarge the buffer after the admission.
+/// The datagram buffer of a node's connections, in bytes. Nodes send only empty datagrams, as
+/// pings, and quinn cannot enlarge the buffer after the admission.
 const PING_BUFFER_LEN: usize = 1_024;
 
 /// The limits and timeouts of an endpoint.

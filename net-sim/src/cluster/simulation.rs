@@ -225,8 +225,8 @@ impl Simulation {
     /// return `Ok`. The node lives on after it, so that the others still find it, unless the application has
     /// shut it down.
     ///
-    /// The node bootstraps from the first host. Its first key is derived from the seed and the name.
-    /// Without a data directory, it [restarts with a new key](Self::with_stable_keys).
+    /// The node bootstraps from the first host. Its first key is derived from the seed and the
+    /// name. Without a data directory, it [restarts with a new key](Self::with_stable_keys).
     #[must_use]
     pub fn host<F>(self, name: &str, app: impl Fn(Network) -> F + 'static) -> Self
     where

@@ -1,5 +1,5 @@
-//! One test for each common operation: the writes that it loses, its outage, and whether it requires
-//! an operator.
+//! One test for each common operation: the writes that it loses, its outage, and whether it
+//! requires an operator.
 
 use std::time::Duration;
 

@@ -50,8 +50,8 @@ pub struct Status<'a> {
     /// It lacks entries that others have, and asks them.
     pub is_catching_up: bool,
     /// Whether the member has a leader and has applied all writes that were acknowledged before it
-    /// found that leader. A member that can vote first becomes ready only once it votes or the group
-    /// does not need its vote. Always `false` unless the readiness check is enabled.
+    /// found that leader. A member that can vote first becomes ready only once it votes or the
+    /// group does not need its vote. Always `false` unless the readiness check is enabled.
     pub is_ready: bool,
     /// Whether the member is caught up, but not ready because the group may need its vote.
     pub awaits_vote: bool,

@@ -2,8 +2,8 @@
 //!
 //! Such members are never believed, but what they have can be checked by a certificate, which only writers can
 //! make. A writer that looks for the group asks all of them, takes the latest state that is proved, and creates the group
-//! with that: the new generation continues the one that the state is of. The bootstrap quorum selects one writer.
-//! A reader can withhold its latest certificate. It cannot make up a state.
+//! with that: the new generation continues the one that the state is of. The bootstrap quorum
+//! selects one writer. A reader can withhold its latest certificate. It cannot make up a state.
 
 use std::collections::BTreeMap;
 

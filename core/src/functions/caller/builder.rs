@@ -83,8 +83,8 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     /// Calls only handlers whose node has a [ticket](crate::tickets) that `validator` takes; where this is called several times, a good ticket for each.
     ///
     /// A request is never sent to any other handler. If the handler's ticket expires during a call,
-    /// the call fails with [`HandlerTicketExpired`](super::CallError::HandlerTicketExpired), unless it is
-    /// [idempotent](Self::idempotent) and can be retried on another handler.
+    /// the call fails with [`HandlerTicketExpired`](super::CallError::HandlerTicketExpired), unless
+    /// it is [idempotent](Self::idempotent) and can be retried on another handler.
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);
         self

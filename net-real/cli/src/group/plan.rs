@@ -288,7 +288,8 @@ mod tests {
         PeerId::from_bytes([byte; 32])
     }
 
-    /// Two groups whose voters are peers 1, 2 and 3. 3 does not answer, and 2 leads where there is a quorum.
+    /// Two groups whose voters are peers 1, 2 and 3. 3 does not answer, and 2 leads where there is
+    /// a quorum.
     fn report(has_quorum: bool) -> Report {
         let of = |byte: u8| Peer {
             id: peer(byte),

@@ -63,8 +63,9 @@ impl<S: StateMachine> GroupMachine<S> {
         Ok(())
     }
 
-    /// Begins the generation of `genesis` and leads it, with the state that `ancestor` came to, in which `term` was the last.
-    /// `known`: how far this member knew the generation before to be committed.
+    /// Begins the generation of `genesis` and leads it, with the state that `ancestor` came to, in
+    /// which `term` was the last. `known`: how far this member knew the generation before to be
+    /// committed.
     pub(crate) fn continue_alone(
         &mut self,
         now: Instant,
