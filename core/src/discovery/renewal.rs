@@ -65,7 +65,7 @@ where
                         "renewed ticket has already expired; check the issuer and the local clock"
                     ),
                     Err(error) => {
-                        tracing::warn!(%error, retry_in = ?pause, "ticket renewal failed")
+                        tracing::warn!(%error, retry_in = ?pause, "ticket renewal failed");
                     }
                 }
                 runtime

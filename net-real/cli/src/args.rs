@@ -154,7 +154,7 @@ pub(crate) enum Command {
     #[command(after_long_help = EXIT_CODES)]
     Group {
         #[command(subcommand)]
-        command: GroupCommand,
+        command: Box<GroupCommand>,
     },
 }
 

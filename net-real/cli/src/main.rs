@@ -37,7 +37,7 @@ fn main() -> ExitCode {
     match arguments.command {
         Command::Node(arguments) => ended(runtime.block_on(node::run(arguments))),
         Command::Dashboard(arguments) => ended(runtime.block_on(dashboard::run(arguments))),
-        Command::Group { command } => judged(runtime.block_on(group::run(command))),
+        Command::Group { command } => judged(runtime.block_on(group::run(*command))),
         Command::Id(arguments) => ended(id::run(&arguments)),
         Command::Inspect(arguments) => judged(runtime.block_on(inspect::run(arguments))),
         Command::Secret(_) => ended(secret::run()),

@@ -230,18 +230,18 @@ fn a_subscription_uses_a_ticket_that_was_just_added() {
 }
 
 /// The lifetimes of the handler's and the caller's ticket, and the resulting error.
-const EXPIRIES: [(u64, u64, CallError<Never>); 2] = [
+static EXPIRIES: [(u64, u64, CallError<Never>); 2] = [
     (FOREVER, 20, CallError::CallerTicketExpired),
     (20, FOREVER, CallError::HandlerTicketExpired),
 ];
 
 #[test]
 fn expiry_cancels_a_call_with_several_replies_on_both_sides() {
-    for side in 0..EXPIRIES.len() {
+    for expiries in &EXPIRIES {
         check(5, |seed| {
             Simulation::new(seed)
                 .host("handler", move |network| async move {
-                    add_ticket(&network, EXPIRIES[side].0).await?;
+                    add_ticket(&network, expiries.0).await?;
                     let (clock, calls) = (network.clock(), Arc::new(()));
                     let running = Arc::downgrade(&calls);
                     let _handler = Guarded::handler(&network).serve_many(move |_, _| {
@@ -257,7 +257,7 @@ fn expiry_cancels_a_call_with_several_replies_on_both_sides() {
                     Ok(())
                 })
                 .host("caller", move |network| async move {
-                    add_ticket(&network, EXPIRIES[side].1).await?;
+                    add_ticket(&network, expiries.1).await?;
                     let caller = Guarded::caller(&network).with_timeout(secs(600)).build();
                     let mut replies = caller.stream(0).await?;
                     let mut count = 0;
@@ -268,7 +268,7 @@ fn expiry_cancels_a_call_with_several_replies_on_both_sides() {
                         }
                     };
                     assert!((10..=20).contains(&count), "{count} replies");
-                    assert_eq!(last, Some(Err(EXPIRIES[side].2.clone())));
+                    assert_eq!(last, Some(Err(expiries.2.clone())));
                     // Dropping the replies would cancel the call too.
                     network.clock().sleep(secs(10)).await;
                     Ok(())
@@ -279,11 +279,11 @@ fn expiry_cancels_a_call_with_several_replies_on_both_sides() {
 
 #[test]
 fn expiry_fails_a_single_call_even_if_the_function_runs_to_the_end() {
-    for side in 0..EXPIRIES.len() {
+    for expiries in &EXPIRIES {
         check(3, |seed| {
             Simulation::new(seed)
                 .host("handler", move |network| async move {
-                    add_ticket(&network, EXPIRIES[side].0).await?;
+                    add_ticket(&network, expiries.0).await?;
                     let clock = network.clock();
                     let (finished, mut count) = smalti_core::watch::channel(0);
                     let _handler = Guarded::handler(&network).to_the_end().serve(move |_, _| {
@@ -298,11 +298,11 @@ fn expiry_fails_a_single_call_even_if_the_function_runs_to_the_end() {
                     Ok(())
                 })
                 .host("caller", move |network| async move {
-                    add_ticket(&network, EXPIRIES[side].1).await?;
+                    add_ticket(&network, expiries.1).await?;
                     let caller = Guarded::caller(&network).with_timeout(secs(600)).build();
                     let keyed = caller.with_key([1; 16]);
                     let results = futures_util::future::join(caller.call(0), keyed.call(0)).await;
-                    let expected = Err(EXPIRIES[side].2.clone());
+                    let expected = Err(expiries.2.clone());
                     assert_eq!(results, (expected.clone(), expected));
                     Ok(())
                 })

@@ -108,10 +108,8 @@ impl<'t> Writer<'t> {
                 return Ok(());
             }
             (Content::Primitive(there), Content::Primitive(here)) => {
-                if source
-                    .whole_number(there)?
-                    .is_some_and(|it| self.put_number(&it, here))
-                {
+                let number = source.whole_number(there)?;
+                if number.is_some_and(|it| self.put_number(&it, here)) {
                     return Ok(());
                 }
             }

@@ -156,7 +156,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
                 {
                     return;
                 }
-                std::future::pending().await
+                std::future::pending::<()>().await;
             };
             crate::select! {
                 () = decided => (),

@@ -133,7 +133,7 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
     let mut progress = Progress::new("sent");
     let network = observer.network();
     let put = network.restore(peer, &target.credentials, &backup, |bytes| {
-        progress.update(bytes)
+        progress.update(bytes);
     });
     put.await
         .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
