@@ -180,7 +180,11 @@ impl Cluster {
             }
             2 => {
                 let settings = GroupSettings {
-                    prover: Prover::new(&KEY, &WriteAccess::Open),
+                    prover: Prover::new(
+                        &KEY,
+                        &WriteAccess::Open,
+                        smalti_base::id::SecretKey::from_bytes([3; 32]),
+                    ),
                     storage: [StorageClass::Volatile, StorageClass::Durable][script.below(2)],
                     join_only: false,
                     has_readers: false,

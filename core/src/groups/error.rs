@@ -20,6 +20,9 @@ pub enum JoinError {
     /// The write key and the write verifier do not belong together.
     #[error(transparent)]
     WriteKey(#[from] WriteKeyMismatch),
+    /// The group key or the write key was created from an empty string, or is all zeros.
+    #[error("the group key or the write key is empty; generate one with `smalti secret`")]
+    EmptyKey,
     /// This node is in the group already.
     #[error("this node is in group {} already: clone its handle, or leave it first", .0.short())]
     AlreadyJoined(GroupId),
@@ -64,6 +67,9 @@ pub enum DeleteError {
     /// This node may only read the group. Nothing was deleted.
     #[error("failed to delete the group: this node does not have the write key")]
     ReadOnly,
+    /// The group requires a ticket that this node lacks or that has expired. Nothing was deleted.
+    #[error("failed to delete the group: this node does not have a valid ticket")]
+    MissingTicket,
     /// The group has stopped on this node. It may have been deleted.
     #[error("failed to delete the group: {0}")]
     Stopped(Stopped),

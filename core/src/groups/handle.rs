@@ -336,8 +336,9 @@ impl<M: StateMachine> Group<M> {
     /// down does so when it returns. Joining the group again creates an empty group.
     ///
     /// # Errors
-    /// [`DeleteError::ReadOnly`] if this node lacks the write key. After any other error, the group
-    /// may or may not be deleted.
+    /// [`DeleteError::ReadOnly`] if this node lacks the write key, and
+    /// [`DeleteError::MissingTicket`] if it lacks a required ticket. After any other error, the
+    /// group may or may not be deleted.
     ///
     /// # Cancel safety
     /// The deletion continues if the future is dropped.

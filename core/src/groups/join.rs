@@ -123,6 +123,9 @@ impl Joining {
             Storage::Durable => StorageClass::Durable,
         };
         self.config.validate()?;
+        if self.key.is_empty() || self.write_key.as_ref().is_some_and(WriteKey::is_empty) {
+            return Err(JoinError::EmptyKey);
+        }
         let access = WriteAccess::new(self.write_key.take(), self.write_verifier)?;
         if self.groups.shutdown().is_cancelled() {
             return Err(JoinError::ShuttingDown);
@@ -181,14 +184,14 @@ impl Joining {
     fn join_creation(&self, registration: &Registration, access: &WriteAccess) {
         let (node, group) = (&self.groups.0, registration.group);
         let settings = GroupSettings {
-            prover: Prover::new(&self.key, access),
+            prover: Prover::new(&self.key, access, node.secret_key.clone()),
             storage: self.config.storage,
             join_only: self.join_only,
             has_readers: access.verifier().is_some(),
             needs_ticket: registration.gate.is_some(),
         };
-        node.creation
-            .join(group, settings, registration.events.clone());
+        let (gate, worker) = (registration.gate.clone(), registration.events.clone());
+        node.creation.join(group, settings, gate, worker);
         if let Some(gate) = &registration.gate {
             self.await_own_ticket(group, gate);
         }
@@ -274,6 +277,8 @@ impl Joining {
             closing: parts.closing.clone(),
             ended: registration.ended.clone(),
             creation: access.may_write().then(|| parts.creation.clone()),
+            gate: registration.gate.clone(),
+            local: self.groups.0.local,
             tasks: parts.tasks.clone(),
             command_timeout: self.command_timeout,
             // The commands of a reader are rejected regardless of the voters' schemas.

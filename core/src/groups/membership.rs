@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use smalti_base::id::GroupId;
+use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
 use smalti_consensus::{Commands, Config, LeaveRefusal, StorageClass};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
@@ -21,6 +21,7 @@ use super::switchboard::Switchboard;
 use super::view::GroupStatus;
 use crate::task::Tasks;
 use crate::task::watched::{Edge, Watched};
+use crate::tickets::Gate;
 use crate::watch;
 
 /// The most that waiting commands may count for together: so many of them, and so many KiB.
@@ -43,6 +44,9 @@ pub(super) struct Membership {
     pub(super) ended: watch::Receiver<bool>,
     /// `None` if this node may only read.
     pub(super) creation: Option<Creation>,
+    /// The ticket gate, if the group requires tickets.
+    pub(super) gate: Option<Gate>,
+    pub(super) local: PeerId,
     pub(super) tasks: Tasks,
     pub(super) command_timeout: Duration,
     /// Whether commands can be written as the voters read them: not before the node has been online, since it does not know them.
@@ -142,6 +146,12 @@ impl Membership {
         let creation = self.creation.as_ref().ok_or(DeleteError::ReadOnly)?;
         // The node may have joined the group again, and this handle must not delete that group.
         if self.status.get().stopped.is_none() {
+            // The other members would ignore the deletion.
+            if let Some(gate) = &self.gate
+                && !gate.authorize(&self.local, None).await
+            {
+                return Err(DeleteError::MissingTicket);
+            }
             let stored = creation.delete(self.group, AfterDelete::Stop);
             match self
                 .tasks

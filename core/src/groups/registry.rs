@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::{GroupId, PeerId};
+use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
@@ -44,6 +44,7 @@ pub struct Groups(pub(super) Arc<Shared>);
 pub(super) struct Shared {
     pub(super) tasks: Tasks,
     pub(super) local: PeerId,
+    pub(super) secret_key: SecretKey,
     /// The node's name, which identifies a process across restarts with a new key.
     pub(super) name: Option<Arc<str>>,
     pub(super) discovery: Discovery,
@@ -81,7 +82,7 @@ pub(super) struct Joined {
 /// What the groups of a node rest on.
 pub(crate) struct Foundation<'a> {
     pub(crate) tasks: &'a Tasks,
-    pub(crate) local: PeerId,
+    pub(crate) secret_key: SecretKey,
     pub(crate) name: Option<Arc<str>>,
     pub(crate) connections: &'a Connections,
     pub(crate) discovery: &'a Discovery,
@@ -109,7 +110,8 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
     let creation = Creation::start(&tasks, connections, discovery, name, foundation.creation);
     let groups = Groups(Arc::new(Shared {
         tasks: tasks.clone(),
-        local: foundation.local,
+        local: foundation.secret_key.peer_id(),
+        secret_key: foundation.secret_key,
         name: foundation.name,
         discovery: foundation.discovery.clone(),
         switchboard,
@@ -218,6 +220,11 @@ impl Groups {
     ) -> Result<(), OperationRefused> {
         let skips = self.begin(group, operation)?;
         if operation == Operation::Delete {
+            // The members would ignore the deletion.
+            let gate = self.keyring(group).and_then(|it| it.gate);
+            if !self.has_tickets(gate.as_ref(), self.0.local).await {
+                return Err(OperationRefused::NotAMember);
+            }
             // The operator picks an arbitrary node. If that node is only waiting for the group, it
             // must continue like the other waiting nodes.
             let generation = self.standing(group).and_then(|(it, _)| it.generation);

@@ -279,7 +279,9 @@ impl Worker {
                 })
             }
             Event::Creation(GroupOutput::Confirm(generation)) => Input::Confirm(generation),
-            Event::Creation(GroupOutput::Deleted(generations)) => Input::Deleted(generations),
+            Event::Creation(GroupOutput::Deleted(deletions)) => {
+                Input::Deleted(deletions.into_iter().map(|(_, it)| it).collect())
+            }
             Event::Creation(GroupOutput::Waiting(reason)) => return self.wait.reported = reason,
             Event::Creation(GroupOutput::DeleteCommitted) => Input::Delete,
             Event::TransferLeadership => Input::TransferLeadership,

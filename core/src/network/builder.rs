@@ -125,7 +125,7 @@ impl NetworkBuilder {
     /// dials can test guesses offline, so the node logs a warning if the secret is shorter than
     /// [16 bytes](Self::RECOMMENDED_SECRET_LEN). Key derivation adds some tens of milliseconds to
     /// the start of the node. If the secret is empty or only whitespace, [`build`](Self::build)
-    /// returns [`Error::EmptySecret`].
+    /// returns [`Error::EmptySecret`]. A trailing line ending is not part of the secret.
     ///
     /// By default there is no secret, and the network is [open](Self::with_open_network).
     ///
@@ -137,7 +137,7 @@ impl NetworkBuilder {
     /// # Ok::<(), std::env::VarError>(())
     /// ```
     pub fn with_network_secret(mut self, secret: impl Into<String>) -> Self {
-        self.network_secret = Some(secret.into());
+        self.network_secret = Some(secrets::without_line_ending(&secret.into()));
         self
     }
 
@@ -151,7 +151,8 @@ impl NetworkBuilder {
     /// Without a network secret, [`build`](Self::build) returns
     /// [`Error::AcceptedSecretWithoutPrimary`].
     pub fn with_accepted_secret(mut self, secret: impl Into<String>) -> Self {
-        self.accepted_secrets.push(secret.into());
+        self.accepted_secrets
+            .push(secrets::without_line_ending(&secret.into()));
         self
     }
 

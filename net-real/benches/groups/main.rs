@@ -519,7 +519,7 @@ fn many_groups() {
         let mut groups = Vec::new();
         for number in 0..GROUPS {
             for network in &networks {
-                let key = GroupKey::from_bytes([number; 32]);
+                let key = GroupKey::from_bytes([number + 1; 32]);
                 let group = network.groups().with_key(key).with_state_machine(Counter::default());
                 groups.push(group.join().await.expect("the group can be joined"));
             }

@@ -12,7 +12,7 @@ use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::declare::FunctionDef;
-use smalti_core::groups::{GroupCredentials, WriteKey};
+use smalti_core::groups::{DeleteError, GroupCredentials, JoinError, WriteKey};
 use smalti_core::network::Access;
 use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
@@ -28,6 +28,8 @@ const GROUP_KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const PRICES: StoreId = unique_id!("prices");
 /// A collection that the servers never create.
 const FRESH: StoreId = unique_id!("fresh");
+/// A collection that the party tries to delete.
+const OBSOLETE: StoreId = unique_id!("obsolete");
 /// The time after which an operation counts as denied.
 const PATIENCE: Duration = Duration::from_secs(20);
 const FOREVER: Duration = Duration::from_secs(100_000);
@@ -147,6 +149,7 @@ async fn server(network: Network, board: Shared) -> AppResult {
     board.borrow_mut().prices = network.groups().joined().first().copied();
     let _fresh = Map::<u8, u8>::writer_with_config(&network, FRESH, config().join_only()).await?;
     board.borrow_mut().groups = network.groups().joined();
+    let obsolete = Map::<u8, u8>::online_writer_with_config(&network, OBSOLETE, config()).await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
     let (mut orders, mut news) = (
         Orders::producer(&network).build()?,
@@ -166,6 +169,7 @@ async fn server(network: Network, board: Shared) -> AppResult {
                 "audit",
                 matches!(timeout(second, audit.call(0)).await, Some(Ok(_))),
             ),
+            ("delete", obsolete.status().stopped.is_some()),
             ("write", prices.contains_key(&1)),
             ("gossip", network.discovery().catalog().peers_count() > 1),
         ];
@@ -251,6 +255,12 @@ async fn perform(
             // With other keys, the same name denotes another group.
             let is_real = |group: &GroupId| board.borrow().groups.contains(group);
             until(|| network.groups().joined().iter().any(is_real)).await
+        }
+        "Delete the collection" => {
+            let obsolete =
+                Map::<u8, u8>::writer_with_config(network, OBSOLETE, party.config()).await?;
+            obsolete.delete().await?;
+            observed("delete").await
         }
         "Run admin commands, operators named" => backup(server).await,
         "Run admin commands, no operators named" => backup(replica).await,
@@ -353,4 +363,41 @@ fn every_party_can_do_exactly_what_the_threat_model_says() {
         let allowed: BTreeSet<bool> = rows.map(|row| row[member] == "yes").collect();
         assert_eq!(allowed, [access == Access::Network].into(), "{protocol}");
     }
+}
+
+#[test]
+fn writer_cannot_delete_after_its_ticket_has_expired() {
+    Simulation::new(1)
+        .service("replica", replica)
+        .host("writer", |network| async move {
+            add_ticket(&network, PATIENCE).await?;
+            let config = Party::named("Writer").config().require_ticket(Staff);
+            let prices = Map::<u8, u8>::online_writer_with_config(&network, PRICES, config).await?;
+            sleep(2 * PATIENCE).await;
+            assert_eq!(prices.delete().await, Err(DeleteError::MissingTicket));
+            Ok(())
+        })
+        .run()
+        .unwrap();
+}
+
+#[test]
+fn empty_keys_are_rejected_and_line_endings_are_ignored() {
+    let digits = "01".repeat(32);
+    let from_file = GroupKey::new(&format!("{digits}\n"));
+    assert_eq!(from_file.as_bytes(), GROUP_KEY.as_bytes());
+    Simulation::new(1)
+        .host("writer", |network| async move {
+            let group = |key| network.groups().with_key(key);
+            let without_key = group(GroupKey::new(" ")).join().await;
+            assert_eq!(without_key.err(), Some(JoinError::EmptyKey));
+            let without_write_key = group(GROUP_KEY).with_write_key(WriteKey::new(""));
+            assert_eq!(
+                without_write_key.join().await.err(),
+                Some(JoinError::EmptyKey)
+            );
+            Ok(())
+        })
+        .run()
+        .unwrap();
 }

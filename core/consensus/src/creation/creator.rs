@@ -50,7 +50,7 @@ enum Forced {
 #[derive(Debug)]
 enum Deletion {
     Requested,
-    Sent(Tombstone),
+    Sent(Box<Tombstone>),
 }
 
 #[derive(Debug)]
@@ -198,8 +198,8 @@ impl Creator {
 
     /// Reports the tombstones to the group, and to the registrars that have missed them.
     fn report_deleted(&mut self, now: Instant) {
-        let generations = self.tombstones.generations().collect();
-        self.outputs.push_back(GroupOutput::Deleted(generations));
+        let deletions = self.tombstones.deletions().collect();
+        self.outputs.push_back(GroupOutput::Deleted(deletions));
         self.restate(Phase::Idle(now));
     }
 
@@ -363,7 +363,7 @@ impl Creator {
             Some(Deletion::Sent(it)) => self.agreeing(|view| view.tombstones.contains(it)),
             _ => match self.tombstone() {
                 Some(tombstone) => {
-                    self.deletion = Some(Deletion::Sent(tombstone));
+                    self.deletion = Some(Deletion::Sent(Box::new(tombstone)));
                     self.restate(Phase::Idle(now));
                     return None;
                 }

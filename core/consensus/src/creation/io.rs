@@ -172,8 +172,9 @@ pub enum GroupOutput {
     },
     /// The generation may accept commands.
     Confirm(Generation),
-    /// These generations were deleted.
-    Deleted(Vec<Generation>),
+    /// Each of these nodes has deleted a generation. If the group requires tickets, a deletion must
+    /// take effect only if its author has them.
+    Deleted(Vec<(PeerId, Generation)>),
     /// A quorum has stored the result of [`GroupInput::Delete`].
     DeleteCommitted,
     /// The reason why the group is not created or confirmed has changed.

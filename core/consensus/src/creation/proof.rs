@@ -11,7 +11,10 @@ pub(super) const GENERATIONS_MAX: usize = 32;
 
 /// Signs on behalf of a group's writers. The prover of a reader signs nothing.
 #[derive(Clone, Debug)]
-pub struct Prover(Option<(PublicKey, SecretKey)>);
+pub struct Prover {
+    group: Option<(PublicKey, SecretKey)>,
+    node: SecretKey,
+}
 
 /// Proves that one run of one node may write to a group. Another node cannot replay it, because
 /// the link authenticates the sender.
@@ -24,18 +27,23 @@ pub(super) struct Tombstone {
     pub(super) epoch: u32,
     pub(super) generations: Vec<Generation>,
     proof: Credential,
+    /// The node that has deleted the group. Members check its tickets, which registrars cannot do.
+    author: PeerId,
+    /// The author's signature. Without it, a holder of the group's keys could name any author.
+    signature: Signature,
 }
 
 impl Prover {
-    /// Creates the prover of a node that has `access` to the group of `key`.
+    /// Creates the prover of the node with the key `node`, which has `access` to the group of `key`.
     #[must_use]
-    pub fn new(key: &GroupKey, access: &WriteAccess) -> Self {
+    pub fn new(key: &GroupKey, access: &WriteAccess, node: SecretKey) -> Self {
         let signer = match access {
-            WriteAccess::Open => key.signer(),
-            WriteAccess::Writer(key) => key.signer(),
-            WriteAccess::Reader(_) => return Self(None),
+            WriteAccess::Open => Some(key.signer()),
+            WriteAccess::Writer(key) => Some(key.signer()),
+            WriteAccess::Reader(_) => None,
         };
-        Self(Some((key.public_key(access.verifier().as_ref()), signer)))
+        let group = signer.map(|it| (key.public_key(access.verifier().as_ref()), it));
+        Self { group, node }
     }
 
     pub(super) fn credential(&self, node: PeerId, run: Incarnation) -> Option<Credential> {
@@ -43,15 +51,20 @@ impl Prover {
     }
 
     pub(super) fn tombstone(&self, epoch: u32, generations: Vec<Generation>) -> Option<Tombstone> {
+        let author = self.node.peer_id();
+        let message = deletion(author, epoch, &generations);
+        let proof = self.sign(message)?;
         Some(Tombstone {
-            proof: self.sign(deletion(epoch, &generations))?,
+            signature: self.node.sign(&signed(&proof.0, message)),
+            proof,
+            author,
             epoch,
             generations,
         })
     }
 
     fn sign(&self, message: Digest) -> Option<Credential> {
-        let (public, signer) = self.0.as_ref()?;
+        let (public, signer) = self.group.as_ref()?;
         Some(Credential(*public, signer.sign(&signed(public, message))))
     }
 }
@@ -70,8 +83,11 @@ impl Credential {
 
 impl Tombstone {
     pub(super) fn is_valid(&self, group: GroupId) -> bool {
-        let message = deletion(self.epoch, &self.generations);
-        self.generations.len() <= GENERATIONS_MAX && self.proof.verifies(group, message)
+        let message = deletion(self.author, self.epoch, &self.generations);
+        let by_author = signed(&self.proof.0, message);
+        self.generations.len() <= GENERATIONS_MAX
+            && self.proof.verifies(group, message)
+            && self.author.verify(&by_author, &self.signature).is_ok()
     }
 }
 
@@ -95,7 +111,7 @@ impl Tombstones {
         }
         self.0.push(tombstone.clone());
         // The order is total, so all nodes retain the same tombstones.
-        let order = |it: &Tombstone| (it.epoch, it.generations.clone());
+        let order = |it: &Tombstone| (it.epoch, it.generations.clone(), it.author);
         self.0.sort_by_key(|it| std::cmp::Reverse(order(it)));
         self.0.truncate(Self::MAX);
         self.contains(tombstone)
@@ -111,6 +127,12 @@ impl Tombstones {
 
     pub(super) fn generations(&self) -> impl Iterator<Item = Generation> {
         self.0.iter().flat_map(|it| &it.generations).copied()
+    }
+
+    /// Returns each deleted generation with the author of its tombstone.
+    pub(super) fn deletions(&self) -> impl Iterator<Item = (PeerId, Generation)> {
+        let tombstones = self.0.iter();
+        tombstones.flat_map(|it| it.generations.iter().map(|deleted| (it.author, *deleted)))
     }
 
     /// Returns the highest deleted epoch.
@@ -129,9 +151,33 @@ fn sender(node: PeerId, run: Incarnation) -> Digest {
     Digest::of("smalti creation sender", &[node.as_bytes(), run.as_bytes()])
 }
 
-fn deletion(epoch: u32, generations: &[Generation]) -> Digest {
+fn deletion(author: PeerId, epoch: u32, generations: &[Generation]) -> Digest {
     let epoch = epoch.to_be_bytes();
     let generations = generations.iter().map(|it| &it.0.as_bytes()[..]);
-    let parts: Vec<&[u8]> = generations.chain([&epoch[..]]).collect();
+    let parts: Vec<&[u8]> = generations.chain([&epoch[..], author.as_bytes()]).collect();
     Digest::of("smalti tombstone", &parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writer_cannot_sign_a_tombstone_for_another_node() {
+        let key = GroupKey::from_bytes([1; 32]);
+        let prover = Prover::new(&key, &WriteAccess::Open, SecretKey::from("expired"));
+        let own = prover.tombstone(1, Vec::new()).unwrap();
+        assert!(own.is_valid(key.group_id(None)));
+
+        let author = SecretKey::from("member").peer_id();
+        let message = deletion(author, 1, &[]);
+        let proof = prover.sign(message).unwrap();
+        let forged = Tombstone {
+            signature: prover.node.sign(&signed(&proof.0, message)),
+            proof,
+            author,
+            ..own
+        };
+        assert!(!forged.is_valid(key.group_id(None)));
+    }
 }

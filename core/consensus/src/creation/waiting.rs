@@ -100,7 +100,8 @@ impl fmt::Display for Waiting {
             Self::Members { members, .. } => write!(
                 f,
                 "the durable group exists, but no member is reachable{}; start a member, or run \
-                 `smalti group restore` or `smalti group create` if all disks are lost",
+                 `smalti group restore` or `smalti group create` if all disks are lost, or \
+                 `smalti group delete` if an unauthorized node has created the group",
                 ids(members)
             ),
             Self::Rival(members) => write!(

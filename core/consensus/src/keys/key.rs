@@ -48,6 +48,13 @@ impl GroupKey {
         key
     }
 
+    /// Returns whether the key was created from an empty string or is all zeros. Joining a group
+    /// with such a key fails.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0 == [0; 32]
+    }
+
     /// The key with these bytes, which must be random: they are not stretched.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
@@ -130,6 +137,13 @@ impl fmt::Debug for GroupKey {
 /// Fills `key` with the bytes that 64 hexadecimal digits stand for, or with any other text, stretched as
 /// [`GroupKey::new`] says. What keys are for tells by the `salt`, so that one text gives keys that have nothing in common.
 pub(super) fn of_text(text: &str, salt: &[u8], key: &mut [u8; 32]) {
+    // The CLI also removes the line ending of a secret file, and both must derive the same key.
+    let text = text.trim_end_matches(['\r', '\n']);
+    // An unset variable expands to an empty string. No group can be joined with the resulting key.
+    if text.trim().is_empty() {
+        *key = [0; 32];
+        return;
+    }
     if let Some(bytes) = hex::decode(text.as_bytes()) {
         *key = bytes;
         return;

@@ -40,6 +40,13 @@ impl WriteKey {
         key
     }
 
+    /// Returns whether the key was created from an empty string or is all zeros. Joining a group
+    /// with such a key fails.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0 == [0; 32]
+    }
+
     /// The key with these bytes, which must be random: they are not stretched.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {

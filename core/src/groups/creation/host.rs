@@ -15,19 +15,21 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::links::{self, LinkId, Message, OpenLink, Registrations, Role};
-use super::{AfterDelete, Creation, file, unlisted};
+use super::{AfterDelete, Creation, deletions, file, unlisted};
 use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
 use crate::discovery::Discovery;
 use crate::groups::inbox;
 use crate::runtime::Disk;
 use crate::task::{Tasks, driver};
+use crate::tickets::Gate;
 
 pub(super) enum Event {
     Input(Input),
     Join(
         GroupId,
         Box<GroupSettings>,
+        Option<Gate>,
         mpsc::UnboundedSender<inbox::Event>,
     ),
     Delete(GroupId, AfterDelete, oneshot::Sender<()>),
@@ -43,6 +45,9 @@ struct Group {
     deletions: Vec<oneshot::Sender<()>>,
     /// Whether a pending deletion requires the worker to stop.
     stops: bool,
+    gate: Option<Gate>,
+    /// Dropping the guard cancels the ticket check of the latest tombstones.
+    checking: Option<DropGuard>,
 }
 
 pub(super) struct Host {
@@ -176,6 +181,15 @@ impl Host {
         let Some(group) = self.groups.get_mut(&group) else {
             return;
         };
+        if let (GroupOutput::Deleted(pending), Some(gate)) = (&output, &group.gate) {
+            let check = deletions::authorize(pending.clone(), gate.clone(), group.worker.clone());
+            let cancel = CancellationToken::new();
+            group.checking = Some(cancel.clone().drop_guard());
+            self.tasks.spawn("authorize deletion", async move {
+                cancel.run_until_cancelled(check).await;
+            });
+            return;
+        }
         // Sending fails only if the receiver is no longer interested.
         if output == GroupOutput::DeleteCommitted {
             for done in group.deletions.drain(..) {
@@ -225,11 +239,13 @@ impl driver::Host for Host {
                 }
                 Some(input)
             }
-            Event::Join(group, settings, worker) => {
+            Event::Join(group, settings, gate, worker) => {
                 let joined = Group {
                     worker,
                     deletions: Vec::new(),
                     stops: false,
+                    gate,
+                    checking: None,
                 };
                 self.groups.insert(group, joined);
                 Some(Input::Join(group, settings))

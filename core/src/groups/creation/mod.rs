@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | `host` | carries out the state machine's outputs |
 //! | `links` | the tasks that move messages between a link and the state machine |
+//! | `deletions` | checks the tickets of nodes that delete a group |
 //! | `file` | the registration table in the data directory |
 //! | `unlisted` | finds the nodes that act as the list for nodes without one |
 
+mod deletions;
 mod file;
 mod host;
 mod links;
@@ -34,6 +36,7 @@ use crate::discovery::Discovery;
 use crate::runtime::{Disk, Nearby};
 use crate::task::Tasks;
 use crate::task::driver::drive;
+use crate::tickets::Gate;
 
 /// The default wait of a bootstrap peer without stored state. A member detects a dead connection
 /// within 10 s and then reconnects within 3 s.
@@ -145,9 +148,10 @@ impl Creation {
         &self,
         group: GroupId,
         settings: GroupSettings,
+        gate: Option<Gate>,
         worker: mpsc::UnboundedSender<inbox::Event>,
     ) {
-        self.push(Event::Join(group, Box::new(settings), worker));
+        self.push(Event::Join(group, Box::new(settings), gate, worker));
     }
 
     pub(super) fn send(&self, group: GroupId, input: GroupInput) {

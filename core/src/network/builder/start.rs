@@ -159,7 +159,7 @@ impl NetworkBuilder {
         });
         let groups = groups::start(groups::Foundation {
             tasks: &tasks,
-            local: state.secret_key.peer_id(),
+            secret_key: state.secret_key.clone(),
             name: name.clone(),
             connections: &connections,
             discovery: &discovery,

@@ -84,7 +84,7 @@ impl Cluster {
                 )
             },
             settings: GroupSettings {
-                prover: Prover::new(&KEY, &WriteAccess::Writer(WRITE_KEY)),
+                prover: Prover::new(&KEY, &WriteAccess::Writer(WRITE_KEY), author()),
                 storage: StorageClass::Volatile,
                 join_only: false,
                 has_readers: true,
@@ -119,7 +119,7 @@ impl Cluster {
 
     pub(super) fn make_reader(&mut self, node: usize) {
         let access = WriteAccess::Reader(WRITE_KEY.verifier());
-        self.nodes[node].settings.prover = Prover::new(&KEY, &access);
+        self.nodes[node].settings.prover = Prover::new(&KEY, &access, author());
     }
 
     pub(super) fn id(&self, node: usize) -> PeerId {
@@ -373,4 +373,9 @@ pub(super) const fn registration(number: u8) -> Registration {
         replaces: Vec::new(),
         unconfirmed: None,
     }
+}
+
+/// Returns the node key that signs all tombstones of a test.
+pub(super) fn author() -> smalti_base::id::SecretKey {
+    smalti_base::id::SecretKey::from_bytes([3; 32])
 }

@@ -399,7 +399,10 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     cluster.leave(3);
     cluster.open(4, Claim::Member(registration(1)));
     cluster.run(1.0);
-    let deleted = GroupOutput::Deleted(vec![registration(1).generation]);
+    let deleted = GroupOutput::Deleted(vec![(
+        cluster::author().peer_id(),
+        registration(1).generation,
+    )]);
     assert!(cluster.nodes[4].outputs.contains(&deleted));
     cluster.leave(4);
     create(&mut cluster, 4);

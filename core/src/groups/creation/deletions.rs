@@ -1,0 +1,44 @@
+//! Checks the tickets of nodes that delete a group.
+
+use smalti_base::id::PeerId;
+use smalti_consensus::Generation;
+use smalti_consensus::creation::GroupOutput;
+use tokio::sync::mpsc;
+
+use crate::groups::inbox::Event;
+use crate::tickets::Gate;
+
+/// Forwards each deletion to the group's `worker` once `gate` has admitted its author.
+///
+/// Registrars verify only the group's keys. Without this check, a peer whose ticket has expired, or
+/// that never had one, could destroy the data of all members. A deletion stays pending while its
+/// author is unreachable, so the member retains its data if it is in doubt.
+pub(super) async fn authorize(
+    mut pending: Vec<(PeerId, Generation)>,
+    gate: Gate,
+    worker: mpsc::UnboundedSender<Event>,
+) {
+    let mut decisions = gate.decisions();
+    let mut authorized = Vec::new();
+    while !pending.is_empty() {
+        let before = authorized.len();
+        pending.retain(|&(author, generation)| {
+            match gate.decision(&author) {
+                None => return true,
+                Some(true) => authorized.push((author, generation)),
+                Some(false) => tracing::warn!(
+                    peer = %author.short(),
+                    "ignored the deletion of a group by a peer without a valid ticket"
+                ),
+            }
+            false
+        });
+        if authorized.len() > before {
+            // Sending fails only if the group has stopped.
+            let _ = worker.send(Event::Creation(GroupOutput::Deleted(authorized.clone())));
+        }
+        if decisions.changed().await.is_err() {
+            return;
+        }
+    }
+}
