@@ -39,7 +39,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .with_addresses([([127, 0, 0, 1], 0).into()])
         .build()
         .await?;
-    let stock = Map::<String, u32>::online_writer(&network, STOCK).await?;
+    let stock = Map::<String, u32>::builder(&network, STOCK)
+        .online_writer()
+        .await?;
     let delivery = async {
         stock.insert("apples".to_owned(), 12).await?;
         stock.insert("pears".to_owned(), 7).await

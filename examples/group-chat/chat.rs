@@ -45,7 +45,10 @@ impl Chat {
         let leases = LeaseConfig::default().with_collection_config(config.clone());
         let users = Leases::open_with_config(network, id("users"), leases).await?;
         let own = users.acquire(network.local().id(), user.clone()).await?;
-        let messages = List::online_writer_with_config(network, id("messages"), config).await?;
+        let messages = List::builder(network, id("messages"))
+            .with_config(config)
+            .online_writer()
+            .await?;
         Ok(Self {
             user,
             users,

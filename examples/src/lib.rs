@@ -15,6 +15,7 @@ pages! {
     GettingStarted "docs/src/getting-started.md"
     Access "docs/src/access.md"
     Calls "docs/src/calls.md"
+    Configuration "docs/src/configuration.md"
     History "docs/src/history.md"
     Jobs "docs/src/jobs.md"
     JobsWorkers "docs/src/jobs-workers.md"

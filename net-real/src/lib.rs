@@ -54,6 +54,7 @@
 
 #[cfg(feature = "dht")]
 mod directory;
+pub mod env;
 #[cfg(feature = "prometheus")]
 #[doc(hidden)]
 pub mod http;

@@ -1,6 +1,7 @@
 //! Random ids and keys. Core has no randomness of its own; here it is the operating system's.
 
 use smalti_base::id::{Digest, Id, Kind, SecretKey};
+use smalti_consensus::keys::{GroupKey, WriteKey};
 
 use crate::quic_runtime::random_bytes;
 
@@ -40,6 +41,20 @@ impl Random for SecretKey {
     }
 }
 
+impl sealed::Sealed for GroupKey {}
+impl Random for GroupKey {
+    fn random() -> Self {
+        Self::from_bytes(random_bytes())
+    }
+}
+
+impl sealed::Sealed for WriteKey {}
+impl Random for WriteKey {
+    fn random() -> Self {
+        Self::from_bytes(random_bytes())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use smalti_base::id::NetworkId;
@@ -50,5 +65,7 @@ mod tests {
     fn no_two_random_values_are_alike() {
         assert_ne!(NetworkId::random(), NetworkId::random());
         assert_ne!(SecretKey::random().peer_id(), SecretKey::random().peer_id());
+        assert_ne!(GroupKey::random().as_bytes(), GroupKey::random().as_bytes());
+        assert_ne!(WriteKey::random().as_bytes(), WriteKey::random().as_bytes());
     }
 }

@@ -130,7 +130,9 @@ fn group(how: &str, configure: Configure) {
     const ID: StoreId = unique_id!("map of the benchmark");
     let simulation = (0..5).fold(Simulation::new(1), |simulation, number| {
         simulation.host(&format!("host-{number}"), move |network| async move {
-            let map = Map::<u32, u32>::online_writer(&network, ID).await?;
+            let map = Map::<u32, u32>::builder(&network, ID)
+                .online_writer()
+                .await?;
             for count in 0..1_000 {
                 if number == 0 {
                     map.insert(count % 10, count).await?;
@@ -154,7 +156,10 @@ fn warm_start() {
                 let keys = keys.clone();
                 async move {
                     let durable = CollectionConfig::default().with_storage(Storage::Durable);
-                    let map = Map::online_writer_with_config(&network, ID, durable).await?;
+                    let map = Map::builder(&network, ID)
+                        .with_config(durable)
+                        .online_writer()
+                        .await?;
                     for key in keys.clone().filter(|_| number == 0) {
                         map.insert(key, key).await?;
                     }

@@ -136,7 +136,9 @@ async fn share(network: &Network, number: usize, board: &Board) -> AppResult {
         return Ok(());
     }
     let id = StoreId::from(&*format!("map {}", number / GROUP_EVERY));
-    let map = Map::<usize, u64>::online_writer(network, id).await?;
+    let map = Map::<usize, u64>::builder(network, id)
+        .online_writer()
+        .await?;
     map.insert(number, 0).await?;
     board.have_written.update(|count| count + 1);
     for value in 1.. {

@@ -223,7 +223,9 @@ struct Written {
 
 /// Writes numbers to a set until it is over, and looks then whether all that was acknowledged to anybody is there.
 async fn write(network: Network, place: usize, written: Rc<RefCell<Written>>) -> AppResult {
-    let numbers = Set::<u32>::online_writer(&network, NUMBERS).await?;
+    let numbers = Set::<u32>::builder(&network, NUMBERS)
+        .online_writer()
+        .await?;
     for number in (place as u32..).step_by(HOSTS.len()) {
         if written.borrow().is_over {
             break;

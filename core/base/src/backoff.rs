@@ -2,16 +2,39 @@
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use serde::Deserialize;
 
 use crate::time::Duration;
 
 /// Delays between attempts that fail: each twice the one before, up to a cap, every one shortened by a random
 /// part so that those who failed together do not come back together.
-#[derive(Clone, Copy, Debug, PartialEq)]
+///
+/// In a configuration file, a backoff has the fields `first`, `max` and `jitter`.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "Fields")]
 pub struct Backoff {
     first: Duration,
     max: Duration,
     jitter: f64,
+}
+
+/// The fields of a [`Backoff`] before validation.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Fields {
+    #[serde(with = "humantime_serde")]
+    first: Duration,
+    #[serde(with = "humantime_serde")]
+    max: Duration,
+    jitter: f64,
+}
+
+impl TryFrom<Fields> for Backoff {
+    type Error = BackoffError;
+
+    fn try_from(fields: Fields) -> Result<Self, BackoffError> {
+        Self::new(fields.first, fields.max, fields.jitter)
+    }
 }
 
 /// A backoff that cannot be.

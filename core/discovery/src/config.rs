@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Deserializer};
 use smalti_base::id::Tag;
 use smalti_base::wire::PeerAddr;
 
@@ -24,7 +25,8 @@ pub const BOOTSTRAP_MAX: usize = 64;
 /// assert_eq!(config.tags.len(), 2);
 /// # Ok::<(), smalti_discovery::ConfigError>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
     /// Peers to join the network through. Default: none, so others must dial this node.
@@ -32,30 +34,43 @@ pub struct Config {
     /// Peers that the node knew when it last ran: it looks for them too until it has heard of them.
     /// They are not part of the bootstrap quorum.
     #[doc(hidden)]
+    #[serde(skip)]
     pub remembered: Vec<PeerAddr>,
     /// Tags that the node starts with. Default: none.
+    #[serde(deserialize_with = "tags_by_name")]
     pub tags: Vec<Tag>,
     /// Mean time between two announcements of an unchanged entry. Default: 15 s.
+    #[serde(with = "humantime_serde")]
     pub announce_interval: Duration,
     /// How far a single interval may lie from the mean, as a part of it: 0.5 draws from half to one and a
     /// half of it, so that nodes started together do not stay in step. Default: 0.5.
     pub announce_jitter: f64,
     /// The age at which an entry that was not renewed is hidden and given up. Default: 300 s.
+    #[serde(with = "humantime_serde")]
     pub purge_after: Duration,
     /// Where most peers date their entries further than this in the future, the node reports that its clock seems to be
     /// behind. No entry is refused for its date. Default: 10 s.
+    #[serde(with = "humantime_serde")]
     pub max_time_drift: Duration,
     /// How many events a subscriber may lag behind before it loses some. Default: 100.
     pub events_backlog: usize,
     /// Time between two round-trip measurements of one peer. Default: 30 s.
+    #[serde(with = "humantime_serde")]
     pub rtt_probe_interval: Duration,
     /// Peers whose smoothed round-trip time exceeds this are hidden. Default: none are.
+    #[serde(with = "humantime_serde")]
     pub max_rtt: Option<Duration>,
     /// The longest time in which a leaving node hands over what others need of it. It leaves as soon as nothing is left to hand
     /// over. Default: 15 s.
+    #[serde(with = "humantime_serde")]
     pub graceful_departure_window: Duration,
     /// Whether peers are also looked for where the configuration names none. Default: yes.
     pub auto_bootstrap: bool,
+}
+
+fn tags_by_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Tag>, D::Error> {
+    let names = Vec::<String>::deserialize(deserializer)?;
+    Ok(names.into_iter().map(Tag::from).collect())
 }
 
 impl Default for Config {
@@ -80,7 +95,7 @@ impl Default for Config {
 impl Config {
     /// Starts from the defaults.
     pub fn builder() -> ConfigBuilder {
-        ConfigBuilder(Self::default())
+        ConfigBuilder::default()
     }
 
     /// Checks that the values make sense together.
@@ -173,91 +188,138 @@ pub enum ConfigError {
     },
 }
 
-/// Builds a [`Config`]; what is not set keeps its default.
-#[derive(Clone, Debug, Default)]
-#[must_use]
-pub struct ConfigBuilder(Config);
+/// Defines [`ConfigBuilder`], given the fields of [`Config`] that hold a single value.
+macro_rules! builder {
+    ($($field:ident: $type:ty,)*) => {
+        /// A builder for the discovery [`Config`]. It changes only the settings whose setters were
+        /// called.
+        #[derive(Clone, Debug, Default)]
+        #[must_use]
+        pub struct ConfigBuilder {
+            bootstrap: Vec<BootstrapPeer>,
+            tags: Vec<Tag>,
+            $($field: Option<$type>,)*
+        }
 
-impl From<Config> for ConfigBuilder {
-    fn from(config: Config) -> Self {
-        Self(config)
-    }
+        /// Sets every setting, except that mDNS is not enabled again if it was disabled.
+        impl From<Config> for ConfigBuilder {
+            fn from(config: Config) -> Self {
+                let mut builder = Self {
+                    bootstrap: config.bootstrap,
+                    tags: config.tags,
+                    $($field: Some(config.$field),)*
+                };
+                builder.auto_bootstrap.take_if(|is_enabled| *is_enabled);
+                builder
+            }
+        }
+
+        impl ConfigBuilder {
+            /// Adds the bootstrap peers and tags of `other`, and prefers the values that it sets.
+            #[doc(hidden)]
+            pub fn merge(mut self, other: Self) -> Self {
+                self.bootstrap.extend(other.bootstrap);
+                self.tags.extend(other.tags);
+                $(self.$field = other.$field.or(self.$field);)*
+                self
+            }
+
+            /// Returns the configuration.
+            ///
+            /// # Errors
+            /// Fails if a value is out of range; see [`Config::validate`].
+            pub fn build(self) -> Result<Config, ConfigError> {
+                let default = Config::default();
+                let config = Config {
+                    bootstrap: self.bootstrap,
+                    remembered: Vec::new(),
+                    tags: self.tags,
+                    $($field: self.$field.unwrap_or(default.$field),)*
+                };
+                config.validate()?;
+                Ok(config)
+            }
+        }
+    };
+}
+
+builder! {
+    announce_interval: Duration,
+    announce_jitter: f64,
+    purge_after: Duration,
+    max_time_drift: Duration,
+    events_backlog: usize,
+    rtt_probe_interval: Duration,
+    max_rtt: Option<Duration>,
+    graceful_departure_window: Duration,
+    auto_bootstrap: bool,
 }
 
 impl ConfigBuilder {
     /// Adds one or many peers to join through.
     pub fn with_bootstrap<M>(mut self, peers: impl OneOrMany<BootstrapPeer, M>) -> Self {
-        peers.append_to(&mut self.0.bootstrap);
+        peers.append_to(&mut self.bootstrap);
         self
     }
 
     /// Adds one or many tags that the node starts with.
     pub fn with_tags<M>(mut self, tags: impl OneOrMany<Tag, M>) -> Self {
-        tags.append_to(&mut self.0.tags);
+        tags.append_to(&mut self.tags);
         self
     }
 
     /// Mean time between two announcements (default 15 s, at least 100 ms).
     pub const fn with_announce_interval(mut self, interval: Duration) -> Self {
-        self.0.announce_interval = interval;
+        self.announce_interval = Some(interval);
         self
     }
 
     /// Part of the interval by which one announcement may move (default 0.5, at least 0 and below 1).
     pub const fn with_announce_jitter(mut self, jitter: f64) -> Self {
-        self.0.announce_jitter = jitter;
+        self.announce_jitter = Some(jitter);
         self
     }
 
     /// Age at which an entry that was not renewed is given up (default 300 s).
     pub const fn with_purge_after(mut self, age: Duration) -> Self {
-        self.0.purge_after = age;
+        self.purge_after = Some(age);
         self
     }
 
     /// How far the clocks of most peers may be ahead of this node's before it reports that (default 10 s).
     pub const fn with_max_time_drift(mut self, drift: Duration) -> Self {
-        self.0.max_time_drift = drift;
+        self.max_time_drift = Some(drift);
         self
     }
 
     /// How many events a subscriber may lag behind (default 100, at least 1).
     pub const fn with_events_backlog(mut self, events: usize) -> Self {
-        self.0.events_backlog = events;
+        self.events_backlog = Some(events);
         self
     }
 
     /// Time between two round-trip measurements of one peer (default 30 s, at least 100 ms).
     pub const fn with_rtt_probe_interval(mut self, interval: Duration) -> Self {
-        self.0.rtt_probe_interval = interval;
+        self.rtt_probe_interval = Some(interval);
         self
     }
 
     /// Hides peers whose smoothed round-trip time exceeds `rtt` (default: none).
     pub const fn with_max_rtt(mut self, rtt: Duration) -> Self {
-        self.0.max_rtt = Some(rtt);
+        self.max_rtt = Some(Some(rtt));
         self
     }
 
     /// How long a leaving node may take to hand over what others need of it (default 15 s).
     pub const fn with_graceful_departure_window(mut self, window: Duration) -> Self {
-        self.0.graceful_departure_window = window;
+        self.graceful_departure_window = Some(window);
         self
     }
 
     /// Looks for no peers besides those named by [`with_bootstrap`](Self::with_bootstrap).
     pub const fn no_auto_bootstrap(mut self) -> Self {
-        self.0.auto_bootstrap = false;
+        self.auto_bootstrap = Some(false);
         self
-    }
-
-    /// The configuration.
-    ///
-    /// # Errors
-    /// Where [`Config::validate`] finds one.
-    pub fn build(self) -> Result<Config, ConfigError> {
-        self.0.validate()?;
-        Ok(self.0)
     }
 }
 

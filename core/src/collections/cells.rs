@@ -35,6 +35,12 @@ impl<T: Value> Reader<Cell<T>> {
         self.read()
     }
 
+    /// Returns whether the cell has a value.
+    #[must_use]
+    pub fn is_some(&self) -> bool {
+        !self.is_empty()
+    }
+
     /// Whether there is none. O(1).
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -74,6 +80,12 @@ impl<T: Value> Reader<Once<T>> {
     #[must_use]
     pub fn get(&self) -> Option<T> {
         self.read()
+    }
+
+    /// Returns whether this node has received the value.
+    #[must_use]
+    pub fn is_some(&self) -> bool {
+        !self.is_empty()
     }
 
     /// Whether it was not written yet, as far as this node knows. O(1).
@@ -119,8 +131,8 @@ mod tests {
     use smalti_base::id::StoreId;
 
     use super::*;
-    use crate::collections::{CollectionConfig, SyncConfig};
-    use crate::groups::Storage;
+    use crate::collections::CollectionConfig;
+    use crate::groups::{ConsensusConfig, Storage};
     use crate::network::alone::{Alone, poll};
 
     #[test]
@@ -128,15 +140,15 @@ mod tests {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let open = || {
-            let sync = SyncConfig {
-                snapshot_interval: 16,
-                log_window: 4,
-                ..SyncConfig::default()
-            };
+            let consensus = ConsensusConfig::default()
+                .with_snapshot_interval(16)
+                .with_log_window(4);
             let config = CollectionConfig::default().with_storage(Storage::Durable);
-            let config = config.with_sync_config(sync);
+            let config = config.with_consensus_config(consensus);
             let id = StoreId::from("once");
-            let opened = Once::<u64>::online_writer_with_config(&network, id, config);
+            let opened = Once::<u64>::builder(&network, id)
+                .with_config(config)
+                .online_writer();
             runtime.run(opened).unwrap()
         };
         let once = open();

@@ -21,71 +21,25 @@ use crate::tickets::{TicketValidator, Validators};
 /// ```
 #[derive(Clone, Debug)]
 pub struct CollectionConfig {
-    pub(super) consensus: Config,
+    consensus: Option<Config>,
+    voters: Option<u32>,
+    recover_after: Option<Duration>,
     pub(super) storage: Storage,
     pub(super) command_timeout: Duration,
     pub(super) votes: bool,
-    secret: Option<GroupKey>,
+    pub(super) secret: Option<GroupKey>,
     pub(super) write_secret: Option<WriteKey>,
     pub(super) write_verifier: Option<WriteVerifier>,
     pub(super) validators: Validators,
     pub(super) join_only: bool,
 }
 
-/// How members of a collection that lack something get it: small gaps from the log, large ones by a snapshot in chunks, both
-/// from all members that have it.
-///
-/// Part of the [configuration of consensus](Config), whose fields of the same names these are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SyncConfig {
-    /// So many writes below the latest snapshot are kept, so that small gaps need none. Default: 16,384.
-    pub log_window: u64,
-    /// A snapshot is taken each time so many writes have been committed. Default: 16,384.
-    pub snapshot_interval: u64,
-    /// A snapshot is also taken when writes of about so many bytes have been committed since the last one. Default:
-    /// 64 MiB.
-    pub snapshot_bytes: u64,
-    /// The most writes that are asked of one member at a time; an answer of 256 KiB may bring fewer. At most 65,536.
-    /// Default: 2,000.
-    pub fetch_batch_size: u32,
-    /// Writes that were asked for and have not come after so long are asked of another member, if there is one. A member
-    /// that is gone is not waited for. Default: 5 s.
-    pub fetch_timeout: Duration,
-    /// The same for a part of a snapshot, or for what says of which parts it consists. Default: 15 s.
-    pub snapshot_request_timeout: Duration,
-    /// A snapshot that a newer one has replaced, and the writes above it, are kept for who fetches it until nothing of it
-    /// was asked for during this time. Default: 10 s.
-    pub snapshot_ttl: Duration,
-}
-
-impl Default for SyncConfig {
-    fn default() -> Self {
-        let Config {
-            log_window,
-            snapshot_interval,
-            snapshot_bytes,
-            fetch_batch_size,
-            fetch_timeout,
-            snapshot_request_timeout,
-            snapshot_ttl,
-            ..
-        } = Config::default();
-        Self {
-            log_window,
-            snapshot_interval,
-            snapshot_bytes,
-            fetch_batch_size,
-            fetch_timeout,
-            snapshot_request_timeout,
-            snapshot_ttl,
-        }
-    }
-}
-
 impl Default for CollectionConfig {
     fn default() -> Self {
         Self {
-            consensus: Config::default(),
+            consensus: None,
+            voters: None,
+            recover_after: None,
             storage: Storage::InMemory,
             command_timeout: COMMAND_TIMEOUT,
             votes: true,
@@ -99,27 +53,14 @@ impl Default for CollectionConfig {
 }
 
 impl CollectionConfig {
-    /// How consensus is run, and how much is kept for members that catch up. Default: [`Config::default`].
+    /// Sets the consensus settings of this collection. The default is the
+    /// [node's settings](crate::network::Config::consensus).
+    ///
+    /// [`with_voters`](Self::with_voters) and [`with_recover_after`](Self::with_recover_after) take
+    /// precedence, regardless of the order of the calls.
     #[must_use]
     pub fn with_consensus_config(mut self, config: Config) -> Self {
-        self.consensus = config;
-        self
-    }
-
-    /// How members that lack something get it. Replaces what the consensus configuration says of that, so give it after
-    /// [`with_consensus_config`](Self::with_consensus_config). Default: [`SyncConfig::default`].
-    #[must_use]
-    pub fn with_sync_config(mut self, sync: SyncConfig) -> Self {
-        self.consensus = Config {
-            log_window: sync.log_window,
-            snapshot_interval: sync.snapshot_interval,
-            snapshot_bytes: sync.snapshot_bytes,
-            fetch_batch_size: sync.fetch_batch_size,
-            fetch_timeout: sync.fetch_timeout,
-            snapshot_request_timeout: sync.snapshot_request_timeout,
-            snapshot_ttl: sync.snapshot_ttl,
-            ..self.consensus
-        };
+        self.consensus = Some(config);
         self
     }
 
@@ -131,12 +72,12 @@ impl CollectionConfig {
         self
     }
 
-    /// So many writers decide together what is written, at most: a majority of them must be up. Those that are there for longest
-    /// come first. Sets [`max_voters`](Config::max_voters) of the consensus configuration, so give it after
-    /// [`with_consensus_config`](Self::with_consensus_config). Default: 5.
+    /// Sets the maximum number of writers that vote. Writes require a majority of the voters, and
+    /// the oldest writers are preferred. The default is [`max_voters`](Config::max_voters) of the
+    /// consensus settings, which is 5.
     #[must_use]
     pub const fn with_voters(mut self, voters: u32) -> Self {
-        self.consensus.max_voters = voters;
+        self.voters = Some(voters);
         self
     }
 
@@ -149,10 +90,12 @@ impl CollectionConfig {
         self
     }
 
-    /// How long a collection that has [lost its quorum](super::Reader::missing_writers) waits for the missing writers, before it goes
-    /// on without them as by [`recover`](super::Writer::recover): what was acknowledged and only they have is lost. Sets
-    /// [`recover_after`](Config::recover_after) of the consensus configuration, so give it after
-    /// [`with_consensus_config`](Self::with_consensus_config). Default: it waits until they come back, or somebody calls `recover`.
+    /// Sets how long a collection that has [lost quorum](super::Reader::missing_writers) waits
+    /// before it [recovers](super::Writer::recover) without the missing writers. Acknowledged
+    /// writes that only those writers stored are lost.
+    ///
+    /// The default is [`recover_after`](Config::recover_after) of the consensus settings, which
+    /// disables automatic recovery.
     ///
     /// ```
     /// use std::time::Duration;
@@ -164,7 +107,7 @@ impl CollectionConfig {
     /// ```
     #[must_use]
     pub fn with_recover_after(mut self, patience: Duration) -> Self {
-        self.consensus.recover_after = Some(patience);
+        self.recover_after = Some(patience);
         self
     }
 
@@ -206,15 +149,17 @@ impl CollectionConfig {
     /// async fn in_the_shop(network: &Network, secret: WriteKey) -> Result<(), OpenError> {
     ///     println!("customers need this: {}", secret.verifier());
     ///     let config = CollectionConfig::default().with_write_secret(secret);
-    ///     let prices = Prices::online_writer_with_config(network, PRICES, config).await?;
+    ///     let builder = Prices::builder(network, PRICES).with_config(config);
+    ///     let prices = builder.online_writer().await?;
     ///     Ok(())
     /// }
     ///
     /// async fn at_a_customer(network: &Network, verifier: WriteVerifier) -> Result<(), OpenError> {
     ///     let config = CollectionConfig::default().with_write_verifier(verifier);
-    ///     let prices = Prices::online_reader_with_config(network, PRICES, config.clone()).await?;
+    ///     let builder = Prices::builder(network, PRICES).with_config(config.clone());
+    ///     let prices = builder.online_reader().await?;
     ///     println!("bread costs {:?}", prices.get("bread"));
-    ///     let refused = Prices::writer_with_config(network, PRICES, config).await;
+    ///     let refused = Prices::builder(network, PRICES).with_config(config).writer().await;
     ///     assert!(matches!(refused, Err(OpenError::ReadOnly)));
     ///     Ok(())
     /// }
@@ -279,10 +224,18 @@ impl CollectionConfig {
         let id = id.into();
         let keys = OperatorKeys {
             candidates: KINDS.iter().map(|kind| self.key(kind, id)).collect(),
-            is_secret: self.secret.is_some(),
+            is_secret: self.secret.as_ref().is_some_and(|key| key.name().is_none()),
             write_key: self.write_secret.clone(),
         };
         GroupCredentials::from_parts(group, keys, self.validators.clone())
+    }
+
+    /// Returns the consensus settings on a node whose default settings are `default`.
+    pub(super) fn consensus(&self, default: &Config) -> Config {
+        let mut config = self.consensus.as_ref().unwrap_or(default).clone();
+        config.max_voters = self.voters.unwrap_or(config.max_voters);
+        config.recover_after = self.recover_after.or(config.recover_after);
+        config
     }
 
     /// The key of the group of the collection `id` of this kind.
@@ -312,11 +265,15 @@ mod tests {
         let network = runtime.node();
         let id = StoreId::from("cell");
         let writer = |config: &CollectionConfig| {
-            let opened = Cell::<u64>::writer_with_config(&network, id, config.clone());
+            let opened = Cell::<u64>::builder(&network, id)
+                .with_config(config.clone())
+                .writer();
             runtime.run(opened)
         };
         let reader = |config: &CollectionConfig| {
-            let opened = Cell::<u64>::reader_with_config(&network, id, config.clone());
+            let opened = Cell::<u64>::builder(&network, id)
+                .with_config(config.clone())
+                .reader();
             runtime.run(opened).unwrap()
         };
         let secret = WriteKey::from_bytes([1; 32]);
@@ -353,33 +310,35 @@ mod tests {
     }
 
     #[test]
-    fn how_members_catch_up_is_part_of_consensus_and_leaves_the_rest_as_it_is() {
-        let consensus = Config {
-            max_voters: 3,
-            ..Config::default()
-        };
-        let config = CollectionConfig::default().with_consensus_config(consensus.clone());
-        let same = config.clone().with_sync_config(SyncConfig::default());
-        assert_eq!(same.consensus, consensus);
-        let other = config.with_sync_config(SyncConfig {
-            log_window: 1,
-            snapshot_interval: 2,
-            snapshot_bytes: 3,
-            fetch_batch_size: 4,
-            fetch_timeout: Duration::from_secs(5),
-            snapshot_request_timeout: Duration::from_secs(6),
-            snapshot_ttl: Duration::from_secs(7),
-        });
-        let expected = Config {
-            log_window: 1,
-            snapshot_interval: 2,
-            snapshot_bytes: 3,
-            fetch_batch_size: 4,
-            fetch_timeout: Duration::from_secs(5),
-            snapshot_request_timeout: Duration::from_secs(6),
-            snapshot_ttl: Duration::from_secs(7),
-            ..consensus
-        };
-        assert_eq!(other.consensus, expected);
+    fn setters_commute() {
+        let (node, own) = (
+            Config::default().with_log_window(1),
+            Config::default().with_log_window(2),
+        );
+        let minute = Duration::from_secs(60);
+        let overrides = |config: CollectionConfig| config.with_voters(3).with_recover_after(minute);
+        let expected = |base: &Config| base.clone().with_max_voters(3).with_recover_after(minute);
+        let default = CollectionConfig::default;
+        for config in [
+            overrides(default()).with_consensus_config(own.clone()),
+            overrides(default().with_consensus_config(own.clone())),
+        ] {
+            assert_eq!(config.consensus(&node), expected(&own));
+        }
+        assert_eq!(overrides(default()).consensus(&node), expected(&node));
+    }
+
+    #[test]
+    fn an_empty_secret_is_rejected() {
+        let runtime = Arc::new(Alone::default());
+        let network = runtime.node();
+        let config = CollectionConfig::default().with_secret(GroupKey::from_secret(""));
+        let opened = Cell::<u64>::builder(&network, "cell")
+            .with_config(config)
+            .writer();
+        assert_eq!(
+            runtime.run(opened).err(),
+            Some(OpenError::Join(JoinError::EmptyKey))
+        );
     }
 }

@@ -6,10 +6,10 @@ use smalti_base::id::{StoreId, StreamId};
 use smalti_collections::Collection;
 use smalti_messaging::datum::Datum;
 
+use super::builder::CollectionBuilder;
 use super::config::CollectionConfig;
 use super::error::OpenError;
 use super::handle::{Reader, Writer};
-use super::opened::{Role, open};
 use crate::Network;
 use crate::streams::{Consumer, ConsumerBuilder, Producer, ProducerBuilder};
 
@@ -27,6 +27,10 @@ pub trait CollectionDef {
     }
 }
 
+fn builder<D: CollectionDef + ?Sized>(network: &Network) -> CollectionBuilder<'_, D::Collection> {
+    CollectionBuilder::new(network, D::ID).with_config(D::config())
+}
+
 /// A declared collection that can be read.
 pub trait ReaderDef: CollectionDef {
     /// Opens the collection to read it. Its members find each other in the background.
@@ -34,10 +38,7 @@ pub trait ReaderDef: CollectionDef {
     /// # Errors
     /// [`OpenError`], for example where this node has it open already.
     fn reader(network: &Network) -> impl Future<Output = Result<ReaderOf<Self>, OpenError>> + Send {
-        async {
-            let opened = open::<Self::Collection>(network, Self::ID, Self::config(), Role::Reader);
-            Ok(Reader::new(opened.await?))
-        }
+        builder::<Self>(network).reader()
     }
 
     /// Opens the collection to read it, and waits until this node has caught up, which takes a writer.
@@ -47,11 +48,7 @@ pub trait ReaderDef: CollectionDef {
     fn online_reader(
         network: &Network,
     ) -> impl Future<Output = Result<ReaderOf<Self>, OpenError>> + Send {
-        async {
-            let role = Role::OnlineReader;
-            let opened = open::<Self::Collection>(network, Self::ID, Self::config(), role);
-            Ok(Reader::new(opened.await?))
-        }
+        builder::<Self>(network).online_reader()
     }
 }
 
@@ -62,10 +59,7 @@ pub trait WriterDef: CollectionDef {
     /// # Errors
     /// [`OpenError`], for example where this node has it open already.
     fn writer(network: &Network) -> impl Future<Output = Result<WriterOf<Self>, OpenError>> + Send {
-        async {
-            let opened = open::<Self::Collection>(network, Self::ID, Self::config(), Role::Writer);
-            Ok(Writer::new(opened.await?))
-        }
+        builder::<Self>(network).writer()
     }
 
     /// Opens the collection to read and write it, and waits until this node has caught up.
@@ -75,11 +69,7 @@ pub trait WriterDef: CollectionDef {
     fn online_writer(
         network: &Network,
     ) -> impl Future<Output = Result<WriterOf<Self>, OpenError>> + Send {
-        async {
-            let role = Role::OnlineWriter;
-            let opened = open::<Self::Collection>(network, Self::ID, Self::config(), role);
-            Ok(Writer::new(opened.await?))
-        }
+        builder::<Self>(network).online_writer()
     }
 }
 
@@ -97,13 +87,13 @@ pub trait StreamDef {
     /// Its id.
     const ID: StreamId;
 
-    /// Has a producer ask its consumers for tickets. Default: it asks for none.
-    fn admit_consumers(producer: ProducerBuilder<Self::Datum>) -> ProducerBuilder<Self::Datum> {
+    /// Applies the declared options to a producer. By default there are none.
+    fn configure_producer(producer: ProducerBuilder<Self::Datum>) -> ProducerBuilder<Self::Datum> {
         producer
     }
 
-    /// Adds the ticket requirements for producers to a consumer. By default there are none.
-    fn admit_producers(consumer: ConsumerBuilder<Self::Datum>) -> ConsumerBuilder<Self::Datum> {
+    /// Applies the declared options to a consumer. By default there are none.
+    fn configure_consumer(consumer: ConsumerBuilder<Self::Datum>) -> ConsumerBuilder<Self::Datum> {
         consumer
     }
 }
@@ -112,7 +102,7 @@ pub trait StreamDef {
 pub trait StreamProducer: StreamDef {
     /// Prepares to produce it.
     fn producer(network: &Network) -> ProducerBuilder<Self::Datum> {
-        Self::admit_consumers(network.streams().producer().with_stream_id(Self::ID))
+        Self::configure_producer(network.streams().producer().with_stream_id(Self::ID))
     }
 }
 
@@ -120,7 +110,7 @@ pub trait StreamProducer: StreamDef {
 pub trait StreamConsumer: StreamDef {
     /// Prepares to consume it.
     fn consumer(network: &Network) -> ConsumerBuilder<Self::Datum> {
-        Self::admit_producers(network.streams().consumer().with_stream_id(Self::ID))
+        Self::configure_consumer(network.streams().consumer().with_stream_id(Self::ID))
     }
 }
 
@@ -130,28 +120,42 @@ pub type ProducerOf<D> = Producer<<D as StreamDef>::Datum>;
 /// The consumer of a declared stream.
 pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 
-/// Declares a collection: a type that stands for it, with its element types and its id, so that all who open it agree.
+/// Declares a type that names a collection, so that all nodes use the same element types, id and
+/// options.
 ///
-/// With `reader` or `writer` in front of the name it can be opened in that role alone. After the id there may be options:
+/// With `reader` or `writer` before the name, the collection can be opened only in that role. The
+/// id is a constant string or a constant [`StoreId`]. Options follow the id, separated by commas,
+/// and their values are evaluated each time the collection is opened.
 ///
-/// | option | what it says |
+/// | Option | Method of [`CollectionConfig`] |
 /// | --- | --- |
-/// | `durable` | it is kept on disk, which takes a [data directory](crate::NetworkBuilder::with_data_dir) |
-/// | `voters N` | so many writers [decide](crate::collections::CollectionConfig::with_voters), at most |
-/// | `join_only` | this node [never creates](crate::collections::CollectionConfig::join_only) it |
-/// | `require_ticket V` | those who open it have a ticket that the [validator](crate::tickets::TicketValidator) `V` takes |
+/// | `durable` | [`with_storage`](CollectionConfig::with_storage) |
+/// | `voters: N` | [`with_voters`](CollectionConfig::with_voters) |
+/// | `without_vote` | [`without_vote`](CollectionConfig::without_vote) |
+/// | `join_only` | [`join_only`](CollectionConfig::join_only) |
+/// | `secret: KEY` | [`with_secret`](CollectionConfig::with_secret) |
+/// | `write_secret: KEY` | [`with_write_secret`](CollectionConfig::with_write_secret) |
+/// | `write_verifier: VERIFIER` | [`with_write_verifier`](CollectionConfig::with_write_verifier) |
+/// | `require_ticket: VALIDATOR` | [`require_ticket`](CollectionConfig::require_ticket) |
 ///
+/// # Examples
 /// ```
 /// use smalti_core::collections::{self, OpenError};
 /// use smalti_core::declare::{ReaderDef, ReaderOf, WriterDef, WriterOf};
-/// use smalti_core::{Network, collection};
+/// use smalti_core::{GroupKey, Network, collection};
 ///
 /// collection! {
 ///     /// What things cost, in cents.
-///     pub Prices = collections::Map<String, u64>, "shop.prices", durable, voters 3;
+///     pub Prices = collections::Map<String, u64>, "shop.prices", durable, voters: 3;
 /// }
 /// collection!(pub reader Visitors = collections::Set<String>, "shop.visitors");
 /// collection!(writer Log = collections::Vec<String>, "shop.log", join_only);
+/// collection!(Salaries = collections::Map<String, u64>, "shop.salaries", secret: payroll_key());
+///
+/// fn payroll_key() -> GroupKey {
+///     // If the variable is not set, the key is empty and opening the collection fails.
+///     GroupKey::from_secret(&std::env::var("PAYROLL_SECRET").unwrap_or_default())
+/// }
 ///
 /// async fn open(network: &Network) -> Result<(WriterOf<Prices>, ReaderOf<Visitors>), OpenError> {
 ///     let prices = Prices::online_writer(network).await?;
@@ -162,67 +166,76 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 /// ```
 #[macro_export]
 macro_rules! collection {
-    ($(#[$meta:meta])* $visibility:vis reader $name:ident = $collection:ty, $id:expr $(, $option:ident $($value:expr)?)* $(;)?) => {
-        $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id $(, $option $($value)?)*);
+    ($(#[$meta:meta])* $visibility:vis reader $name:ident = $collection:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
+        $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id; $([$($word)+ $(: $value)?])*);
         impl $crate::declare::ReaderDef for $name {}
     };
-    ($(#[$meta:meta])* $visibility:vis writer $name:ident = $collection:ty, $id:expr $(, $option:ident $($value:expr)?)* $(;)?) => {
-        $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id $(, $option $($value)?)*);
+    ($(#[$meta:meta])* $visibility:vis writer $name:ident = $collection:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
+        $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id; $([$($word)+ $(: $value)?])*);
         impl $crate::declare::WriterDef for $name {}
     };
-    ($(#[$meta:meta])* $visibility:vis $name:ident = $collection:ty, $id:expr $(, $option:ident $($value:expr)?)* $(;)?) => {
-        $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id $(, $option $($value)?)*);
+    ($(#[$meta:meta])* $visibility:vis $name:ident = $collection:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
+        $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id; $([$($word)+ $(: $value)?])*);
         impl $crate::declare::ReaderDef for $name {}
         impl $crate::declare::WriterDef for $name {}
     };
-    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident = $collection:ty, $id:expr $(, $option:ident $($value:expr)?)*) => {
+    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident = $collection:ty, $id:expr; $([$($option:tt)+])*) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug)]
         $visibility struct $name;
 
         impl $crate::declare::CollectionDef for $name {
             type Collection = $collection;
-            const ID: $crate::StoreId = $crate::unique_id!($id);
+            const ID: $crate::StoreId = $crate::id::ConstId($id).get();
 
             fn config() -> $crate::collections::CollectionConfig {
                 let config = $crate::collections::CollectionConfig::default();
-                $(let config = $crate::collection!(@option config, $option $($value)?);)*
+                $(let config = $crate::collection!(@option config, $($option)+);)*
                 config
             }
         }
     };
-    (@option $config:ident, durable) => {
-        $config.with_storage($crate::groups::Storage::Durable)
-    };
-    (@option $config:ident, voters $count:expr) => {
-        $config.with_voters($count)
-    };
-    (@option $config:ident, join_only) => {
-        $config.join_only()
-    };
-    (@option $config:ident, require_ticket $validator:expr) => {
-        $config.require_ticket($validator)
-    };
-    (@option $config:ident, $option:ident $($value:expr)?) => {
-        compile_error!(concat!("a collection has no option `", stringify!($option), "`: there are `durable`, `voters N`, `join_only` and `require_ticket V`"))
+    (@option $config:ident, durable) => { $config.with_storage($crate::groups::Storage::Durable) };
+    (@option $config:ident, without_vote) => { $config.without_vote() };
+    (@option $config:ident, join_only) => { $config.join_only() };
+    (@option $config:ident, voters: $value:expr) => { $config.with_voters($value) };
+    (@option $config:ident, secret: $value:expr) => { $config.with_secret($value) };
+    (@option $config:ident, write_secret: $value:expr) => { $config.with_write_secret($value) };
+    (@option $config:ident, write_verifier: $value:expr) => { $config.with_write_verifier($value) };
+    (@option $config:ident, require_ticket: $value:expr) => { $config.require_ticket($value) };
+    (@option $config:ident, $($other:tt)+) => {
+        compile_error!(concat!("invalid option `", stringify!($($other)+), "`; the documentation of `collection!` lists the options"))
     };
 }
 
-/// Declares a stream: a type that stands for it, with what travels in it and its id, so that producers and consumers
-/// agree.
+/// Declares a type that names a stream, so that producers and consumers use the same message type,
+/// id and options.
 ///
-/// With `producer` or `consumer` in front of the name it can be used in that role alone.
+/// With `producer` or `consumer` before the name, the stream can be used only in that role. The id
+/// is a constant string or a constant [`StreamId`]. Options follow the id, separated by commas.
+/// Each option calls the method of [`ProducerBuilder`] or [`ConsumerBuilder`] that has the same
+/// name, with or without the prefix `with_`.
 ///
-/// Options follow the id, separated by commas. `V` is a
+/// | Option | Builder |
+/// | --- | --- |
+/// | `require: PREDICATE`, `online_when: CONDITION` | both |
+/// | `accept_if: PREDICATE`, `max_consumers: N` | producer |
+/// | `buffer_size: N`, `disconnect_lagging: BOOL` | producer |
+/// | `subscribe_if: PREDICATE`, `criteria: CRITERIA`, `backoff: BACKOFF` | consumer |
+///
+/// A prefix selects the builder, as in `producer require: PREDICATE` or `consumer buffer_size: N`.
+///
+/// For tickets, the prefix instead names the nodes that must present a ticket to the
 /// [validator](crate::tickets::TicketValidator). If several options apply to a node, it needs a
 /// valid ticket for each.
 ///
 /// | Option | Nodes that need a ticket |
 /// | --- | --- |
-/// | `require_ticket V` | producers and consumers |
-/// | `producer require_ticket V` | producers |
-/// | `consumer require_ticket V` | consumers |
+/// | `require_ticket: VALIDATOR` | producers and consumers |
+/// | `producer require_ticket: VALIDATOR` | producers |
+/// | `consumer require_ticket: VALIDATOR` | consumers |
 ///
+/// # Examples
 /// ```
 /// use serde::{Deserialize, Serialize};
 /// use smalti_core::declare::{ConsumerOf, ProducerOf, StreamConsumer, StreamProducer};
@@ -239,7 +252,11 @@ macro_rules! collection {
 ///     pub Orders = Order, "shop.orders";
 /// }
 /// stream!(pub consumer Visits = String, "shop.visits");
-/// stream!(producer Sales = u64, "shop.sales");
+/// stream!(
+///     producer Sales = u64, "shop.sales",
+///     require: |peer| peer.tags().contains(&"accounting".into()),
+///     max_consumers: 4,
+/// );
 ///
 /// fn consume(network: &Network) -> Result<ConsumerOf<Orders>, ConsumerError> {
 ///     let _visits = Visits::consumer(network).build()?;
@@ -254,57 +271,69 @@ macro_rules! collection {
 /// ```
 #[macro_export]
 macro_rules! stream {
-    ($(#[$meta:meta])* $visibility:vis producer $name:ident = $message:ty, $id:expr $(;)? $(, $($options:tt)+)?) => {
-        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $($($options)+)?);
+    ($(#[$meta:meta])* $visibility:vis producer $name:ident = $message:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
+        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $([$($word)+ $(: $value)?])*);
         impl $crate::declare::StreamProducer for $name {}
     };
-    ($(#[$meta:meta])* $visibility:vis consumer $name:ident = $message:ty, $id:expr $(;)? $(, $($options:tt)+)?) => {
-        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $($($options)+)?);
+    ($(#[$meta:meta])* $visibility:vis consumer $name:ident = $message:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
+        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $([$($word)+ $(: $value)?])*);
         impl $crate::declare::StreamConsumer for $name {}
     };
-    ($(#[$meta:meta])* $visibility:vis $name:ident = $message:ty, $id:expr $(;)? $(, $($options:tt)+)?) => {
-        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $($($options)+)?);
+    ($(#[$meta:meta])* $visibility:vis $name:ident = $message:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
+        $crate::stream!(@define [$(#[$meta])* $visibility] $name = $message, $id; $([$($word)+ $(: $value)?])*);
         impl $crate::declare::StreamProducer for $name {}
         impl $crate::declare::StreamConsumer for $name {}
     };
-    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident = $message:ty, $id:expr; $($options:tt)*) => {
+    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident = $message:ty, $id:expr; $([$($option:tt)+])*) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug)]
         $visibility struct $name;
 
         impl $crate::declare::StreamDef for $name {
             type Datum = $message;
-            const ID: $crate::StreamId = $crate::unique_id!($id);
+            const ID: $crate::StreamId = $crate::id::ConstId($id).get();
 
-            fn admit_consumers(producer: $crate::streams::ProducerBuilder<$message>) -> $crate::streams::ProducerBuilder<$message> {
-                $crate::stream!(@admit consumer producer; $($options)*)
+            fn configure_producer(builder: $crate::streams::ProducerBuilder<$message>) -> $crate::streams::ProducerBuilder<$message> {
+                $(let builder = $crate::stream!(@option producer builder, $($option)+);)*
+                builder
             }
 
-            fn admit_producers(consumer: $crate::streams::ConsumerBuilder<$message>) -> $crate::streams::ConsumerBuilder<$message> {
-                $crate::stream!(@admit producer consumer; $($options)*)
+            fn configure_consumer(builder: $crate::streams::ConsumerBuilder<$message>) -> $crate::streams::ConsumerBuilder<$message> {
+                $(let builder = $crate::stream!(@option consumer builder, $($option)+);)*
+                builder
             }
         }
     };
-    // Applies the options to the builder that validates the tickets of `$holder`.
-    (@admit $holder:ident $builder:expr;) => {
-        $builder
-    };
-    (@admit $holder:ident $builder:expr; require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::stream!(@admit $holder $builder.require_ticket($validator); $($($rest)*)?)
-    };
-    (@admit consumer $builder:expr; consumer require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::stream!(@admit consumer $builder.require_ticket($validator); $($($rest)*)?)
-    };
-    (@admit consumer $builder:expr; producer require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::stream!(@admit consumer $builder; $($($rest)*)?)
-    };
-    (@admit producer $builder:expr; consumer require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::stream!(@admit producer $builder; $($($rest)*)?)
-    };
-    (@admit producer $builder:expr; producer require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::stream!(@admit producer $builder.require_ticket($validator); $($($rest)*)?)
-    };
-    (@admit $holder:ident $builder:expr; $($other:tt)+) => {
-        compile_error!(concat!("invalid stream option `", stringify!($($other)+), "`; expected `require_ticket V`, optionally after `producer` or `consumer`"))
+    // `$side` is the builder. A ticket is validated by the side opposite to its holder.
+    (@option $side:ident $builder:ident, require_ticket: $value:expr) => { $builder.require_ticket($value) };
+    (@option producer $builder:ident, consumer require_ticket: $value:expr) => { $builder.require_ticket($value) };
+    (@option producer $builder:ident, producer require_ticket: $value:expr) => { $builder };
+    (@option consumer $builder:ident, producer require_ticket: $value:expr) => { $builder.require_ticket($value) };
+    (@option consumer $builder:ident, consumer require_ticket: $value:expr) => { $builder };
+    // Other options with a prefix apply to the builder that the prefix names.
+    (@option producer $builder:ident, producer $key:ident: $value:expr) => { $crate::stream!(@call $builder, $key: $value) };
+    (@option consumer $builder:ident, consumer $key:ident: $value:expr) => { $crate::stream!(@call $builder, $key: $value) };
+    (@option producer $builder:ident, consumer $key:ident: $value:expr) => { $builder };
+    (@option consumer $builder:ident, producer $key:ident: $value:expr) => { $builder };
+    // Options without a prefix skip the builder to which they do not apply.
+    (@option consumer $builder:ident, accept_if: $value:expr) => { $builder };
+    (@option consumer $builder:ident, max_consumers: $value:expr) => { $builder };
+    (@option consumer $builder:ident, buffer_size: $value:expr) => { $builder };
+    (@option consumer $builder:ident, disconnect_lagging: $value:expr) => { $builder };
+    (@option producer $builder:ident, subscribe_if: $value:expr) => { $builder };
+    (@option producer $builder:ident, criteria: $value:expr) => { $builder };
+    (@option producer $builder:ident, backoff: $value:expr) => { $builder };
+    (@option $side:ident $builder:ident, $($option:tt)+) => { $crate::stream!(@call $builder, $($option)+) };
+    (@call $builder:ident, require: $value:expr) => { $builder.require($value) };
+    (@call $builder:ident, online_when: $value:expr) => { $builder.online_when($value) };
+    (@call $builder:ident, accept_if: $value:expr) => { $builder.accept_if($value) };
+    (@call $builder:ident, subscribe_if: $value:expr) => { $builder.subscribe_if($value) };
+    (@call $builder:ident, disconnect_lagging: $value:expr) => { $builder.disconnect_lagging($value) };
+    (@call $builder:ident, max_consumers: $value:expr) => { $builder.with_max_consumers($value) };
+    (@call $builder:ident, buffer_size: $value:expr) => { $builder.with_buffer_size($value) };
+    (@call $builder:ident, criteria: $value:expr) => { $builder.with_criteria($value) };
+    (@call $builder:ident, backoff: $value:expr) => { $builder.with_backoff($value) };
+    (@call $builder:ident, $($other:tt)+) => {
+        compile_error!(concat!("invalid option `", stringify!($($other)+), "`; the documentation of `stream!` lists the options"))
     };
 }

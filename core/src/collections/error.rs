@@ -151,7 +151,7 @@ mod tests {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let id = StoreId::from("long");
-        let map = runtime.run(Map::<u32, String>::online_writer(&network, id));
+        let map = runtime.run(Map::<u32, String>::builder(&network, id).online_writer());
         let map = map.unwrap();
         let text = "x".repeat(1 << 20);
         let extended = runtime.run(map.extend((0..9).map(|key| (key, text.clone()))));
@@ -173,7 +173,7 @@ mod tests {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let id = StoreId::from("long");
-        let cell = runtime.run(Cell::<String>::online_writer(&network, id));
+        let cell = runtime.run(Cell::<String>::builder(&network, id).online_writer());
         let cell = cell.unwrap();
         runtime.run(cell.write("x".repeat(1 << 20))).unwrap();
         let mut batch = cell.batch();

@@ -10,14 +10,14 @@
 //! type Prices = Map<String, u64>;
 //!
 //! async fn on_one_node(network: &Network) -> Result<(), Box<dyn std::error::Error>> {
-//!     let prices = Prices::online_writer(network, PRICES).await?;
+//!     let prices = Prices::builder(network, PRICES).online_writer().await?;
 //!     let written = prices.insert("bread".to_owned(), 310).await?;
 //!     assert_eq!(written.output, None, "there was no price before");
 //!     Ok(())
 //! }
 //!
 //! async fn on_another(network: &Network) -> Result<(), OpenError> {
-//!     let prices = Prices::online_reader(network, PRICES).await?;
+//!     let prices = Prices::builder(network, PRICES).online_reader().await?;
 //!     if let Some(price) = prices.get("bread") {
 //!         println!("bread costs {price}");
 //!     }
@@ -29,6 +29,7 @@
 //
 // | file | what it does |
 // | --- | --- |
+// | `builder` | opens a collection |
 // | `config` | what the nodes of a collection agree on |
 // | `member` | makes a collection the state machine of a group |
 // | `opened` | a collection that is open, whatever its element types are |
@@ -43,6 +44,7 @@
 // | `map`, `set`, `vec`, `queue`, `cells` | reads and writes of the kinds |
 // | `declare` | collections and streams that are declared once |
 
+mod builder;
 mod cells;
 mod changes;
 mod config;
@@ -63,9 +65,10 @@ mod vec;
 mod view;
 mod when;
 
+pub use builder::CollectionBuilder;
 pub use cells::{CellReader, CellWriter, OnceReader, OnceWriter};
 pub use changes::{Changed, Changes, Lagged};
-pub use config::{CollectionConfig, SyncConfig};
+pub use config::CollectionConfig;
 pub use error::{OpenError, WriteError};
 pub use generation_change::{GenerationChange, GenerationChangeCause};
 pub use handle::{Exchanged, Reader, Writer, Written};

@@ -12,6 +12,7 @@ use smalti_collections::{
     Collection, Machine, Operations, Outcome, Reply, Request, SchemaConflict, Schemas, Types,
     Unwritable,
 };
+use smalti_consensus::keys::GroupKey;
 use smalti_consensus::{LeadershipPreference, Version};
 
 use super::changes::Follower;
@@ -102,9 +103,14 @@ impl Opened {
         if writes && config.write_secret.is_none() && config.write_verifier.is_some() {
             return Err(OpenError::ReadOnly);
         }
+        // The group's key is a digest of the secret, so the group cannot detect an empty one.
+        if config.secret.as_ref().is_some_and(GroupKey::is_empty) {
+            return Err(OpenError::Join(groups::JoinError::EmptyKey));
+        }
         let types = machine.types().clone();
         let shared = Arc::new(Shared::new(machine));
         let groups = network.groups();
+        let consensus = config.consensus(groups.default_config());
         let mut group = groups.with_key(config.key(kind, id)).with_name(id.label());
         if let Some(secret) = config.write_secret {
             group = group.with_write_key(secret);
@@ -118,7 +124,7 @@ impl Opened {
         let joined = group
             .requiring(config.validators)
             .with_state_machine(Member::new(kind, shared.clone(), preference))
-            .with_consensus_config(config.consensus)
+            .with_consensus_config(consensus)
             .with_storage(config.storage)
             .with_command_timeout(config.command_timeout)
             .join()

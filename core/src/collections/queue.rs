@@ -82,6 +82,18 @@ impl<P: Key, K: Key, V: Value> Reader<PriorityQueue<P, K, V>> {
         self.view().get_max().map(owned)
     }
 
+    /// Returns the lowest priority, or `None` if the queue is empty. O(log n).
+    #[must_use]
+    pub fn min_priority(&self) -> Option<P> {
+        self.view().get_min().map(|(priority, ..)| priority.clone())
+    }
+
+    /// Returns the highest priority, or `None` if the queue is empty. O(log n).
+    #[must_use]
+    pub fn max_priority(&self) -> Option<P> {
+        self.view().get_max().map(|(priority, ..)| priority.clone())
+    }
+
     /// All entries as they are now, by ascending priority, cloned as they come. Begins with a pointer for
     /// each 16 of them, and holds on to these contents; a [`view`](Self::view) gives references instead.
     #[must_use]

@@ -326,7 +326,7 @@ mod tests {
             let runtime = Arc::new(Alone::default());
             let network = runtime.node();
             let open = |id: &str| {
-                let opened = <$kind>::online_writer(&network, StoreId::from(id));
+                let opened = <$kind>::builder(&network, StoreId::from(id)).online_writer();
                 runtime.run(opened).unwrap()
             };
             let ($discarded, $present) = (open("discarded"), open("present"));

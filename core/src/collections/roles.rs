@@ -1,125 +1,44 @@
 //! What is written for all kinds of collections alike.
 
-/// Makes a kind of collection openable, in each role.
+/// Adds the constructors to a kind of collection.
 macro_rules! roles {
     ([$($generics:tt)*] $collection:ty) => {
         impl<$($generics)*> $collection {
-            /// Opens the collection `id` to read and write it, as far as this node is concerned: its members find each
-            /// other in the background. [`When::online`](crate::collections::When::online) tells.
+            /// Returns a builder that opens the collection `id`, optionally with a configuration or
+            /// after this node has caught up.
+            pub fn builder(
+                network: &crate::Network,
+                id: impl Into<smalti_base::id::StoreId>,
+            ) -> crate::collections::CollectionBuilder<'_, Self> {
+                crate::collections::CollectionBuilder::new(network, id.into())
+            }
+
+            /// Opens the collection `id` for reading and writing, with the default configuration.
+            ///
+            /// The contents may be incomplete until the writer is
+            /// [online](crate::collections::When::online).
             ///
             /// # Errors
-            /// [`OpenError`](crate::collections::OpenError), for example where this node has it open already.
+            /// Fails if this node already has the collection open, or has shut down.
             pub async fn writer(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::handle::Writer<Self>, crate::collections::error::OpenError> {
-                use crate::collections::opened::Role;
-                use crate::collections::opened::open;
-                let opened = open::<Self>(network, id.into(), Default::default(), Role::Writer);
-                Ok(crate::collections::handle::Writer::new(opened.await?))
+            ) -> Result<crate::collections::Writer<Self>, crate::collections::OpenError> {
+                Self::builder(network, id).writer().await
             }
 
-            /// [`writer`](Self::writer) with another configuration than the default one.
+            /// Opens the collection `id` for reading, with the default configuration.
+            ///
+            /// The contents may be incomplete until the reader is
+            /// [online](crate::collections::When::online). A reader never votes.
             ///
             /// # Errors
-            /// [`OpenError`](crate::collections::OpenError).
-            pub async fn writer_with_config(
-                network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
-                config: crate::collections::config::CollectionConfig,
-            ) -> Result<crate::collections::handle::Writer<Self>, crate::collections::error::OpenError> {
-                use crate::collections::opened::Role;
-                use crate::collections::opened::open;
-                let opened = open::<Self>(network, id.into(), config, Role::Writer);
-                Ok(crate::collections::handle::Writer::new(opened.await?))
-            }
-
-            /// [`writer`](Self::writer), online: waits until this node has caught up.
-            ///
-            /// # Errors
-            /// [`OpenError`](crate::collections::OpenError), for example where the collection has other keys.
-            pub async fn online_writer(
-                network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::handle::Writer<Self>, crate::collections::error::OpenError> {
-                use crate::collections::opened::Role;
-                use crate::collections::opened::open;
-                let opened = open::<Self>(network, id.into(), Default::default(), Role::OnlineWriter);
-                Ok(crate::collections::handle::Writer::new(opened.await?))
-            }
-
-            /// [`online_writer`](Self::online_writer) with another configuration than the default one.
-            ///
-            /// # Errors
-            /// [`OpenError`](crate::collections::OpenError).
-            pub async fn online_writer_with_config(
-                network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
-                config: crate::collections::config::CollectionConfig,
-            ) -> Result<crate::collections::handle::Writer<Self>, crate::collections::error::OpenError> {
-                use crate::collections::opened::Role;
-                use crate::collections::opened::open;
-                let opened = open::<Self>(network, id.into(), config, Role::OnlineWriter);
-                Ok(crate::collections::handle::Writer::new(opened.await?))
-            }
-
-            /// Opens the collection `id` to read it: this node observes, and is never one of those who decide. Its
-            /// members find each other in the background.
-            ///
-            /// # Errors
-            /// [`OpenError`](crate::collections::OpenError), for example where this node has it open already.
+            /// Fails if this node already has the collection open, or has shut down.
             pub async fn reader(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::handle::Reader<Self>, crate::collections::error::OpenError> {
-                use crate::collections::opened::Role;
-                use crate::collections::opened::open;
-                let opened = open::<Self>(network, id.into(), Default::default(), Role::Reader);
-                Ok(crate::collections::handle::Reader::new(opened.await?))
-            }
-
-            /// [`reader`](Self::reader) with another configuration than the default one.
-            ///
-            /// # Errors
-            /// [`OpenError`](crate::collections::OpenError).
-            pub async fn reader_with_config(
-                network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
-                config: crate::collections::config::CollectionConfig,
-            ) -> Result<crate::collections::handle::Reader<Self>, crate::collections::error::OpenError> {
-                use crate::collections::opened::Role;
-                use crate::collections::opened::open;
-                let opened = open::<Self>(network, id.into(), config, Role::Reader);
-                Ok(crate::collections::handle::Reader::new(opened.await?))
-            }
-
-            /// [`reader`](Self::reader), online: waits until this node has caught up, which takes a writer.
-            ///
-            /// # Errors
-            /// [`OpenError`](crate::collections::OpenError), for example where the collection has other keys.
-            pub async fn online_reader(
-                network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
-            ) -> Result<crate::collections::handle::Reader<Self>, crate::collections::error::OpenError> {
-                use crate::collections::opened::Role;
-                use crate::collections::opened::open;
-                let opened = open::<Self>(network, id.into(), Default::default(), Role::OnlineReader);
-                Ok(crate::collections::handle::Reader::new(opened.await?))
-            }
-
-            /// [`online_reader`](Self::online_reader) with another configuration than the default one.
-            ///
-            /// # Errors
-            /// [`OpenError`](crate::collections::OpenError).
-            pub async fn online_reader_with_config(
-                network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
-                config: crate::collections::config::CollectionConfig,
-            ) -> Result<crate::collections::handle::Reader<Self>, crate::collections::error::OpenError> {
-                use crate::collections::opened::Role;
-                use crate::collections::opened::open;
-                let opened = open::<Self>(network, id.into(), config, Role::OnlineReader);
-                Ok(crate::collections::handle::Reader::new(opened.await?))
+            ) -> Result<crate::collections::Reader<Self>, crate::collections::OpenError> {
+                Self::builder(network, id).reader().await
             }
         }
     };

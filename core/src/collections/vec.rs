@@ -45,6 +45,18 @@ impl<T: Value> Reader<Vec<T>> {
         self.view().back().cloned()
     }
 
+    /// Returns a clone of the first item. This is an alias of [`front`](Self::front).
+    #[must_use]
+    pub fn head(&self) -> Option<T> {
+        self.front()
+    }
+
+    /// Returns a clone of the last item. This is an alias of [`back`](Self::back).
+    #[must_use]
+    pub fn last(&self) -> Option<T> {
+        self.back()
+    }
+
     /// Whether an item equals this one. O(n).
     #[must_use]
     pub fn contains(&self, item: &T) -> bool {
@@ -67,7 +79,7 @@ impl<T: Value> Reader<Vec<T>> {
 
 writes!([T: Value] Vec<T> {
     /// Puts an item behind the last, and gives its place. O(log n).
-    fn push_back(item: T) -> u64 = Operation::PushBack(AnyValue::new(item));
+    fn push_back(item: T) -> usize = Operation::PushBack(AnyValue::new(item));
 
     /// Puts an item before the first. O(log n).
     fn push_front(item: T) -> () = Operation::PushFront(AnyValue::new(item));
@@ -80,21 +92,21 @@ writes!([T: Value] Vec<T> {
 
     /// Puts an item at a place, that behind the last at most; those from there on move up. Fails where there is no such
     /// place, by [`OutOfBounds`](crate::collections::WriteError::OutOfBounds). O(log n).
-    fn insert(index: u64, item: T) -> () = Operation::Insert(index, AnyValue::new(item));
+    fn insert(index: usize, item: T) -> () = Operation::Insert(index as u64, AnyValue::new(item));
 
     /// Removes the item at a place, and gives it; those behind it move down. Fails where there is no such place, by
     /// [`OutOfBounds`](crate::collections::WriteError::OutOfBounds). O(log n).
-    fn remove(index: u64) -> T = Operation::Remove(index);
+    fn remove(index: usize) -> T = Operation::Remove(index as u64);
 
     /// Exchanges the items at two places. Fails where there is no such place, by
     /// [`OutOfBounds`](crate::collections::WriteError::OutOfBounds). O(log n).
-    fn swap(a: u64, b: u64) -> () = Operation::Swap(a, b);
+    fn swap(a: usize, b: usize) -> () = Operation::Swap(a as u64, b as u64);
 
     /// Keeps so many items, the first, and gives how many were removed. O(log n).
-    fn truncate(len: u64) -> u64 = Operation::Truncate(len);
+    fn truncate(len: usize) -> u64 = Operation::Truncate(len as u64);
 
     /// Puts items behind the last, as one, and gives the place of the first of them. O(log n) each.
-    fn extend(items: impl IntoIterator<Item = T>) -> u64 =
+    fn extend(items: impl IntoIterator<Item = T>) -> usize =
         Operation::Extend(items.into_iter().map(AnyValue::new).collect());
 
     /// Removes all, and gives how many there were. O(1) for who asks.

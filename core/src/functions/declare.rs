@@ -22,15 +22,15 @@ pub trait FunctionDef {
     /// Whether it does no more when it runs twice than when it runs once.
     const IS_IDEMPOTENT: bool;
 
-    /// Adds the ticket requirements for callers to a handler. By default there are none.
-    fn admit_callers(
+    /// Applies the declared options to a handler. By default there are none.
+    fn configure_handler(
         handler: HandlerBuilder<Self::Request, Self::Reply, Self::Error>,
     ) -> HandlerBuilder<Self::Request, Self::Reply, Self::Error> {
         handler
     }
 
-    /// Adds the ticket requirements for handlers to a caller. By default there are none.
-    fn admit_handlers(
+    /// Applies the declared options to a caller. By default there are none.
+    fn configure_caller(
         caller: CallerBuilder<Self::Request, Self::Reply, Self::Error>,
     ) -> CallerBuilder<Self::Request, Self::Reply, Self::Error> {
         caller
@@ -38,12 +38,12 @@ pub trait FunctionDef {
 
     /// Prepares to serve it.
     fn handler(network: &Network) -> HandlerBuilder<Self::Request, Self::Reply, Self::Error> {
-        Self::admit_callers(network.functions().handler(Self::ID))
+        Self::configure_handler(network.functions().handler(Self::ID))
     }
 
     /// Prepares to call it.
     fn caller(network: &Network) -> CallerBuilder<Self::Request, Self::Reply, Self::Error> {
-        let caller = Self::admit_handlers(network.functions().caller(Self::ID));
+        let caller = Self::configure_caller(network.functions().caller(Self::ID));
         match Self::IS_IDEMPOTENT {
             true => caller.idempotent(),
             false => caller,
@@ -58,6 +58,8 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 ///
 /// The signature is `fn(Request) -> Reply`, or `fn(Request) -> Result<Reply, Error>`.
 ///
+/// The id is a constant string or a constant [`FunctionId`].
+///
 /// Options follow the id, separated by commas. `V` is a
 /// [validator](crate::tickets::TicketValidator). If several ticket options apply to a node, it
 /// needs a valid ticket for each. A dispatcher counts as a caller.
@@ -65,9 +67,12 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 /// | Option | Effect |
 /// | --- | --- |
 /// | `idempotent` | If a handler fails during a call, the call is retried on another handler. |
-/// | `require_ticket V` | Callers and handlers need a ticket. |
-/// | `caller require_ticket V` | Only callers need a ticket. |
-/// | `handler require_ticket V` | Only handlers need a ticket. |
+/// | `require_ticket: V` | Callers and handlers need a ticket. |
+/// | `caller require_ticket: V` | Only callers need a ticket. |
+/// | `handler require_ticket: V` | Only handlers need a ticket. |
+/// | `caller require: PREDICATE` | Callers use only [matching](CallerBuilder::require) handlers. |
+/// | `timeout: DURATION` | Sets the [timeout](CallerBuilder::with_timeout) of a call. |
+/// | `max_concurrent: N` | Limits [running calls](HandlerBuilder::with_max_concurrent). |
 ///
 /// ```
 /// use serde::{Deserialize, Serialize};
@@ -96,13 +101,13 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 /// ```
 #[macro_export]
 macro_rules! function {
-    ($(#[$meta:meta])* $visibility:vis $name:ident = fn($request:ty) -> Result<$reply:ty, $error:ty>, $id:expr $(;)? $(, $($options:tt)+)?) => {
-        $crate::function!(@define [$(#[$meta])* $visibility] $name, $request, $reply, $error, $id; $($($options)+)?);
+    ($(#[$meta:meta])* $visibility:vis $name:ident = fn($request:ty) -> Result<$reply:ty, $error:ty>, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
+        $crate::function!(@define [$(#[$meta])* $visibility] $name, $request, $reply, $error, $id; $([$($word)+ $(: $value)?])*);
     };
-    ($(#[$meta:meta])* $visibility:vis $name:ident = fn($request:ty) -> $reply:ty, $id:expr $(;)? $(, $($options:tt)+)?) => {
-        $crate::function!(@define [$(#[$meta])* $visibility] $name, $request, $reply, $crate::functions::Never, $id; $($($options)+)?);
+    ($(#[$meta:meta])* $visibility:vis $name:ident = fn($request:ty) -> $reply:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
+        $crate::function!(@define [$(#[$meta])* $visibility] $name, $request, $reply, $crate::functions::Never, $id; $([$($word)+ $(: $value)?])*);
     };
-    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident, $request:ty, $reply:ty, $error:ty, $id:expr; $($options:tt)*) => {
+    (@define [$(#[$meta:meta])* $visibility:vis] $name:ident, $request:ty, $reply:ty, $error:ty, $id:expr; $([$($option:tt)+])*) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug)]
         $visibility struct $name;
@@ -111,51 +116,37 @@ macro_rules! function {
             type Request = $request;
             type Reply = $reply;
             type Error = $error;
-            const ID: $crate::FunctionId = $crate::unique_id!($id);
-            const IS_IDEMPOTENT: bool = $crate::function!(@idempotent $($options)*);
+            const ID: $crate::FunctionId = $crate::id::ConstId($id).get();
+            const IS_IDEMPOTENT: bool = $crate::function!(@idempotent $([$($option)+])*);
 
-            fn admit_callers(handler: $crate::functions::HandlerBuilder<$request, $reply, $error>) -> $crate::functions::HandlerBuilder<$request, $reply, $error> {
-                $crate::function!(@admit caller handler; $($options)*)
+            fn configure_handler(builder: $crate::functions::HandlerBuilder<$request, $reply, $error>) -> $crate::functions::HandlerBuilder<$request, $reply, $error> {
+                $(let builder = $crate::function!(@option handler builder, $($option)+);)*
+                builder
             }
 
-            fn admit_handlers(caller: $crate::functions::CallerBuilder<$request, $reply, $error>) -> $crate::functions::CallerBuilder<$request, $reply, $error> {
-                $crate::function!(@admit handler caller; $($options)*)
+            fn configure_caller(builder: $crate::functions::CallerBuilder<$request, $reply, $error>) -> $crate::functions::CallerBuilder<$request, $reply, $error> {
+                $(let builder = $crate::function!(@option caller builder, $($option)+);)*
+                builder
             }
         }
     };
-    (@idempotent idempotent $($rest:tt)*) => {
-        true
-    };
-    (@idempotent $(caller)? $(handler)? require_ticket $validator:expr, $($rest:tt)*) => {
-        $crate::function!(@idempotent $($rest)*)
-    };
-    // `@admit` reports invalid options.
-    (@idempotent $($other:tt)*) => {
-        false
-    };
-    // Applies the options to the builder that validates the tickets of `$holder`.
-    (@admit $holder:ident $builder:expr;) => {
-        $builder
-    };
-    (@admit $holder:ident $builder:expr; require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::function!(@admit $holder $builder.require_ticket($validator); $($($rest)*)?)
-    };
-    (@admit caller $builder:expr; caller require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::function!(@admit caller $builder.require_ticket($validator); $($($rest)*)?)
-    };
-    (@admit caller $builder:expr; handler require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::function!(@admit caller $builder; $($($rest)*)?)
-    };
-    (@admit handler $builder:expr; caller require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::function!(@admit handler $builder; $($($rest)*)?)
-    };
-    (@admit handler $builder:expr; handler require_ticket $validator:expr $(;)? $(, $($rest:tt)*)?) => {
-        $crate::function!(@admit handler $builder.require_ticket($validator); $($($rest)*)?)
-    };
-    (@admit $holder:ident $builder:expr; idempotent $(;)? $(, $($rest:tt)*)?) => {
-        $crate::function!(@admit $holder $builder; $($($rest)*)?)
-    };
-    (@admit $holder:ident $builder:expr; $($other:tt)+) => {
-        compile_error!(concat!("invalid function option `", stringify!($($other)+), "`; expected `idempotent`, or `require_ticket V`, optionally after `caller` or `handler`"))
+    (@idempotent) => { false };
+    (@idempotent [idempotent] $($rest:tt)*) => { true };
+    (@idempotent $other:tt $($rest:tt)*) => { $crate::function!(@idempotent $($rest)*) };
+    // `$side` is the builder. A ticket is validated by the side opposite to its holder.
+    (@option $side:ident $builder:ident, require_ticket: $value:expr) => { $builder.require_ticket($value) };
+    (@option caller $builder:ident, handler require_ticket: $value:expr) => { $builder.require_ticket($value) };
+    (@option caller $builder:ident, caller require_ticket: $value:expr) => { $builder };
+    (@option handler $builder:ident, caller require_ticket: $value:expr) => { $builder.require_ticket($value) };
+    (@option handler $builder:ident, handler require_ticket: $value:expr) => { $builder };
+    (@option $side:ident $builder:ident, idempotent) => { $builder };
+    (@option caller $builder:ident, caller require: $value:expr) => { $builder.require($value) };
+    (@option handler $builder:ident, caller require: $value:expr) => { $builder };
+    (@option caller $builder:ident, timeout: $value:expr) => { $builder.with_timeout($value) };
+    (@option handler $builder:ident, timeout: $value:expr) => { $builder };
+    (@option handler $builder:ident, max_concurrent: $value:expr) => { $builder.with_max_concurrent($value) };
+    (@option caller $builder:ident, max_concurrent: $value:expr) => { $builder };
+    (@option $side:ident $builder:ident, $($other:tt)+) => {
+        compile_error!(concat!("invalid option `", stringify!($($other)+), "`; the documentation of `function!` lists the options"))
     };
 }

@@ -19,7 +19,7 @@ use crate::task::Tasks;
 
 /// Jobs that are handed out at a time, unless another number is given.
 const IN_FLIGHT: usize = 256;
-/// A job is given up after so long, whatever happens.
+/// The timeout of a job, unless the caller sets one.
 const JOB_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// Is told what a job has come to.
@@ -177,7 +177,7 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Display> DispatcherBuilder<Q, R, E> {
     /// Makes the dispatcher.
     #[must_use]
     pub fn build(self) -> Dispatcher<Q, R, E> {
-        let caller = self.caller.with_timeout(JOB_TIMEOUT).patient();
+        let caller = self.caller.patient(JOB_TIMEOUT);
         let tasks = caller.tasks();
         let room = tokio::sync::Semaphore::new(self.in_flight.max(1));
         Dispatcher {

@@ -63,10 +63,12 @@ impl GroupCredentials {
     }
 
     /// Adds a group key. If there are several keys, one of them must be the key of the group.
+    ///
+    /// A [named](GroupKey::named) key is public. If all keys are named, the group may have any key.
     #[must_use]
     pub fn with_key(mut self, key: GroupKey) -> Self {
+        self.keys.is_secret |= key.name().is_none();
         self.keys.candidates.push(key);
-        self.keys.is_secret = true;
         self
     }
 

@@ -382,7 +382,7 @@ mod tests {
         let runtime = Arc::new(Alone::default());
         let network = runtime.node();
         let groups = network.groups();
-        let prices = Map::<String, u64>::online_writer(&network, StoreId::from("prices"));
+        let prices = Map::<String, u64>::builder(&network, StoreId::from("prices")).online_writer();
         let prices = runtime.run(prices).unwrap();
         let insert = |key: &str, price| {
             let inserted = prices.insert(key.to_owned(), price);
@@ -409,13 +409,14 @@ mod tests {
         insert("wine", 8);
         assert!(runtime.run(changes.next()).unwrap().is_ok());
 
-        let words = Set::<String>::online_writer(&network, StoreId::from("words"));
+        let words = Set::<String>::builder(&network, StoreId::from("words")).online_writer();
         let words = runtime.run(words).unwrap();
         let other = groups.joined().into_iter().find(|it| *it != group).unwrap();
         let refused = runtime.run(groups.restore(other, &backup));
         assert_eq!(refused, Err(BackupError::OtherMachine));
         // The same kind, with other types of elements.
-        let names = Map::<String, String>::online_writer(&network, StoreId::from("names"));
+        let names =
+            Map::<String, String>::builder(&network, StoreId::from("names")).online_writer();
         let names = runtime.run(names).unwrap();
         let known = [group, other];
         let other = groups.joined().into_iter().find(|it| !known.contains(it));

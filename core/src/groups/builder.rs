@@ -28,17 +28,17 @@ pub struct GroupBuilder<M: StateMachine> {
 }
 
 impl Groups {
-    /// Prepares to join the group of those who know `key` and agree on all else: the configuration
-    /// of consensus, the state machine, the kind of storage.
+    /// Returns a builder that joins the group with this key.
     pub fn with_key(&self, key: impl Into<GroupKey>) -> GroupBuilder<NoOp> {
+        let key = key.into();
         GroupBuilder {
             joining: Joining {
                 groups: self.clone(),
-                name: None,
-                key: key.into(),
+                name: key.name().map(Arc::from),
+                key,
                 write_key: None,
                 write_verifier: None,
-                config: Config::default(),
+                config: self.default_config().clone(),
                 storage: Storage::InMemory,
                 join_only: false,
                 command_timeout: COMMAND_TIMEOUT,
@@ -47,6 +47,11 @@ impl Groups {
             skipped: BTreeSet::new(),
             machine: NoOp::default(),
         }
+    }
+
+    /// Returns the consensus settings of groups that do not set their own.
+    pub(crate) fn default_config(&self) -> &Config {
+        &self.0.default_config
     }
 }
 
@@ -83,10 +88,11 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// differ are in different groups, and do not meet. Default: whoever knows the group's key may write.
     ///
     /// ```no_run
-    /// # async fn example(network: smalti_core::Network) -> Result<(), smalti_core::groups::JoinError> {
+    /// # use smalti_core::{Network, groups::JoinError};
+    /// # async fn example(network: Network, secret: &str) -> Result<(), JoinError> {
     /// use smalti_core::groups::{GroupKey, WriteKey};
     ///
-    /// let (key, write_key) = (GroupKey::new("all of us"), WriteKey::new("a few of us"));
+    /// let (key, write_key) = (GroupKey::named("prices"), WriteKey::from_secret(secret));
     /// // Members that may only read are told this.
     /// let verifier = write_key.verifier();
     /// let group = network.groups().with_key(key).with_write_key(write_key).join().await?;
@@ -134,17 +140,21 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// How consensus is run; [`storage`](Config::storage) is set by
-    /// [`with_storage`](Self::with_storage) alone. Of this node: members may differ, and each may be
-    /// restarted with other settings while the group goes on. What all must share is in the group's
-    /// log, by the settings of its leader. Default: [`Config::default`].
+    /// Sets the consensus settings of this member. The default is the
+    /// [node's settings](crate::network::Config::consensus).
+    ///
+    /// Members may use different settings, which can be changed by a rolling restart. Limits that
+    /// must be equal on all members are taken from the leader.
     pub fn with_consensus_config(mut self, config: Config) -> Self {
         self.joining.config = config;
         self
     }
 
-    /// The name of the group in metrics and for people. It needs not be the same on all nodes, and must not be the key, which is a secret. Default: the first ten
-    /// hex digits of the group's id.
+    /// Sets the name of the group in logs, metrics and inspections. Members may use different
+    /// names.
+    ///
+    /// The default is the name of a [named key](GroupKey::named), and otherwise the first ten
+    /// hexadecimal digits of the group id.
     pub fn with_name(mut self, name: impl Into<Arc<str>>) -> Self {
         self.joining.name = Some(name.into());
         self

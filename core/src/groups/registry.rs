@@ -54,6 +54,7 @@ pub(super) struct Shared {
     pub(super) store: Option<Store>,
     pub(super) skipped: SkippedEntries,
     pub(super) departure_window: Duration,
+    pub(super) default_config: smalti_consensus::Config,
     pub(super) started_at: Instant,
     members: Mutex<BTreeMap<GroupId, Joined>>,
     /// Told when a group was added.
@@ -93,6 +94,7 @@ pub(crate) struct Foundation<'a> {
     pub(crate) skipped: SkippedEntries,
     pub(crate) departure_window: Duration,
     pub(crate) bonds: bonds::Config,
+    pub(crate) consensus: smalti_consensus::Config,
 }
 
 /// Starts to keep bonds. The node is in no group yet.
@@ -119,6 +121,7 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Groups {
         creation,
         store: foundation.store,
         skipped: foundation.skipped,
+        default_config: foundation.consensus,
         departure_window: foundation.departure_window,
         started_at: tasks.runtime().now(),
         members: Mutex::default(),

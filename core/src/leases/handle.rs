@@ -118,7 +118,10 @@ impl<K: Key, V: Value> Leases<K, V> {
         id: impl Into<StoreId>,
         config: LeaseConfig,
     ) -> Result<Self, OpenError> {
-        let map = Map::online_writer_with_config(network, id, config.collection).await?;
+        let map = Map::builder(network, id)
+            .with_config(config.collection)
+            .online_writer()
+            .await?;
         let (clock, tasks) = (network.clock(), network.tasks().clone());
         let expiring = tasks.child();
         expiring.spawn("expire leases", expire(map.clone(), clock.clone()));

@@ -1,5 +1,6 @@
 //! How a node is configured and started.
 
+mod config;
 mod secrets;
 mod start;
 
@@ -13,12 +14,16 @@ use smalti_base::time::Duration;
 use smalti_consensus::bonds;
 use smalti_discovery::{BootstrapPeer, ConfigBuilder, OneOrMany};
 
+use super::config::Config;
 use super::handle::{Error, Network};
 use super::name::Naming;
 use super::{Backend, Provides, World};
 use crate::relays::RelayMode;
 
-/// Configures a node. What is not set keeps its default.
+/// A builder that configures and starts a node.
+///
+/// The order of different setters does not matter. A setting that no setter has changed is taken
+/// from the [`Config`](Self::with_config), and otherwise has its default.
 #[derive(Clone)]
 #[must_use]
 pub struct NetworkBuilder {
@@ -30,18 +35,17 @@ pub struct NetworkBuilder {
     accepted_secrets: Vec<String>,
     is_open: bool,
     addresses: Vec<SocketAddr>,
-    bootstrap: Vec<BootstrapPeer>,
     bootstrap_wait: Option<Duration>,
     bootstrap_expect: Option<u32>,
     discovery: ConfigBuilder,
     data_dir: Option<PathBuf>,
-    bonds: bonds::Config,
+    bonds: Option<bonds::Config>,
     prometheus_addr: Option<SocketAddr>,
     operators: Option<BTreeSet<PeerId>>,
-    searches_nearby: bool,
     uses_dht: bool,
-    relay_mode: RelayMode,
+    relay_mode: Option<RelayMode>,
     relays: bool,
+    config: Box<Config>,
 }
 
 impl NetworkBuilder {
@@ -56,18 +60,17 @@ impl NetworkBuilder {
             accepted_secrets: Vec::new(),
             is_open: false,
             addresses: Vec::new(),
-            bootstrap: Vec::new(),
             bootstrap_wait: None,
             bootstrap_expect: None,
             discovery: ConfigBuilder::default(),
             data_dir: None,
-            bonds: bonds::Config::default(),
+            bonds: None,
             prometheus_addr: None,
             operators: None,
-            searches_nearby: true,
             uses_dht: false,
-            relay_mode: RelayMode::Auto,
+            relay_mode: None,
             relays: false,
+            config: Box::default(),
         }
     }
 
@@ -187,7 +190,7 @@ impl NetworkBuilder {
     /// and may omit the id if the network has a [secret](Self::with_network_secret). See
     /// [`BootstrapPeer`] for the format.
     pub fn with_bootstrap<M>(mut self, peers: impl OneOrMany<BootstrapPeer, M>) -> Self {
-        peers.append_to(&mut self.bootstrap);
+        self.discovery = self.discovery.with_bootstrap(peers);
         self
     }
 
@@ -234,8 +237,8 @@ impl NetworkBuilder {
     /// A node that looks for others creates no group before it has looked for 2 s, so that nodes
     /// that start together create it together. Tests whose nodes are not to meet those of others
     /// say this.
-    pub const fn no_auto_bootstrap(mut self) -> Self {
-        self.searches_nearby = false;
+    pub fn no_auto_bootstrap(mut self) -> Self {
+        self.discovery = self.discovery.no_auto_bootstrap();
         self
     }
 
@@ -254,7 +257,7 @@ impl NetworkBuilder {
 
     /// Which relays the node uses, to reach nodes that it cannot dial and to be reached by others. Default: all nodes of the network that [relay](Self::with_relaying).
     pub fn with_relay_mode(mut self, mode: RelayMode) -> Self {
-        self.relay_mode = mode;
+        self.relay_mode = Some(mode);
         self
     }
 
@@ -265,15 +268,18 @@ impl NetworkBuilder {
         self
     }
 
-    /// How peers are found.
+    /// Applies discovery settings.
+    ///
+    /// Bootstrap peers and tags are added to those of earlier calls. Settings that the
+    /// [`ConfigBuilder`] does not set are unchanged.
     pub fn with_discovery(mut self, config: impl Into<ConfigBuilder>) -> Self {
-        self.discovery = config.into();
+        self.discovery = self.discovery.merge(config.into());
         self
     }
 
     /// How bonds with the members of groups are kept.
     pub fn with_groups(mut self, config: bonds::Config) -> Self {
-        self.bonds = config;
+        self.bonds = Some(config);
         self
     }
 
@@ -333,7 +339,8 @@ impl NetworkBuilder {
     /// # Errors
     /// [`Error`] where the configuration makes no sense, the data directory cannot be used, or no address can
     /// be bound.
-    pub async fn build_on(self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
+    pub async fn build_on(mut self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
+        self = self.apply_config();
         let prometheus_addr = self.prometheus_addr;
         let warning = self.secret_warning().filter(|_| !runtime.is_simulated());
         let network = Network::assemble(self.start(runtime.clone()).await?);

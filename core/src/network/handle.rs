@@ -91,6 +91,9 @@ pub enum Error {
     /// The configuration of bonds makes no sense.
     #[error("the configuration of bonds: {0}")]
     Bonds(#[from] smalti_consensus::bonds::ConfigError),
+    /// The [default consensus settings](super::Config::consensus) are invalid.
+    #[error("invalid consensus settings: {0}")]
+    Consensus(#[from] smalti_consensus::ConfigError),
     /// The data directory cannot be used.
     #[error("the data directory: {0}")]
     Storage(#[from] StorageError),

@@ -4,6 +4,7 @@
 pub(crate) mod alone;
 mod backend;
 mod builder;
+mod config;
 mod handle;
 mod name;
 
@@ -11,6 +12,7 @@ pub use smalti_base::wire::{Alpn, CloseCode, Side};
 
 pub use self::backend::{Backend, Provides, World};
 pub use self::builder::NetworkBuilder;
+pub use self::config::{Config, Secret};
 pub use self::handle::{Error, Local, Network};
 pub use crate::admin::inspection::Inspection;
 pub use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};

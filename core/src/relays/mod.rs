@@ -64,7 +64,8 @@ pub(crate) struct Told {
 }
 
 /// Which relays a node uses.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum RelayMode {
     /// All nodes that relay.
     #[default]

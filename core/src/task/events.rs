@@ -65,7 +65,7 @@ mod tests {
         let group = network.groups().with_key(GroupKey::from_bytes([1; 32]));
         let group = runtime.run(group.join()).unwrap();
         let map = runtime
-            .run(Map::<u64, u64>::online_writer(&network, "map"))
+            .run(Map::<u64, u64>::builder(&network, "map").online_writer())
             .unwrap();
         let conditions = || -> Vec<(&str, Condition)> {
             vec![

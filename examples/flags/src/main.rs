@@ -31,8 +31,8 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run one node of a deployment
-    Node(Box<node::Options>),
+    /// Run one node, configured by the SMALTI_* variables of `smalti node`
+    Node(node::Options),
     /// Exit with code 0 if the local node is ready
     Ready(node::Http),
 }
@@ -46,7 +46,7 @@ async fn main() -> ExitCode {
         None => run(&options).await,
         Some(Command::Node(options)) => {
             start_logging();
-            node::run(*options).await
+            node::run(options).await
         }
         Some(Command::Ready(http)) => node::check_ready(&http),
     };

@@ -1,57 +1,26 @@
 //! `flags node` runs one node of the service, and `flags ready` is its health check.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::path::PathBuf;
+use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::routing::get;
 use clap::Args;
-use smalti::discovery::BootstrapPeer;
-use smalti::{Network, PeerId};
+use smalti::env::FromEnv;
+use smalti::network::Config;
+use smalti::{Network, NetworkBuilder, PeerId};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Failure;
 
-/// The settings of one node. The `SMALTI_*` variables are the same as those of `smalti node`.
+/// The settings of one node, in addition to the `SMALTI_*` variables of `smalti node`.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The name of the network.
-    #[arg(long, env = "SMALTI_NETWORK", default_value = "flags")]
-    network: String,
-    /// The secret that all nodes share. Generate it with `smalti secret`.
-    #[arg(long, env = "SMALTI_NETWORK_SECRET", hide_env_values = true)]
-    network_secret: String,
-    /// The node's name [default: HOSTNAME:PORT].
-    #[arg(long, env = "SMALTI_NAME")]
-    name: Option<String>,
-    /// The bootstrap list, which must be the same on all nodes.
-    #[arg(long, env = "SMALTI_BOOTSTRAP", value_name = "HOST:PORT")]
-    #[arg(value_delimiter = ' ', required = true)]
-    bootstrap: Vec<BootstrapPeer>,
-    /// How long to wait for members to reconnect if all bootstrap peers start without stored state
-    /// [default: 15, or 45 with a DNS name].
-    ///
-    /// Set it to 0 if the bootstrap list covers every member.
-    #[arg(long, env = "SMALTI_BOOTSTRAP_WAIT", value_name = "SECONDS")]
-    bootstrap_wait: Option<u32>,
-    /// The minimum number of bootstrap peers that must agree before a group is created.
-    #[arg(long, env = "SMALTI_BOOTSTRAP_EXPECT", value_name = "NODES")]
-    bootstrap_expect: Option<u32>,
     /// The id of the only operator who may run `smalti group` [default: any writer].
     #[arg(long, env = "SMALTI_OPERATOR", value_name = "ID")]
     operator: Option<PeerId>,
-    /// The UDP address for traffic between nodes.
-    #[arg(long, env = "SMALTI_LISTEN", default_value = "0.0.0.0:4433")]
-    listen: SocketAddr,
-    /// The directory for the node's key and the flags.
-    #[arg(long, env = "SMALTI_DATA_DIR", value_name = "DIR")]
-    data_dir: PathBuf,
-    /// The address of the metrics and the liveness probe.
-    #[arg(long, env = "SMALTI_PROMETHEUS_ADDR", default_value = "0.0.0.0:9464")]
-    prometheus_addr: SocketAddr,
     #[command(flatten)]
     http: Http,
 }
@@ -67,23 +36,12 @@ pub(crate) struct Http {
 pub(crate) async fn run(options: Options) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut builder = Network::builder(options.network.as_str())
-        .with_network_secret(options.network_secret)
-        .with_bootstrap(options.bootstrap)
-        .with_addresses([options.listen])
-        .with_data_dir(options.data_dir)
-        .with_prometheus_addr(options.prometheus_addr);
-    if let Some(seconds) = options.bootstrap_wait {
-        builder = builder.with_bootstrap_wait(Duration::from_secs(seconds.into()));
-    }
-    if let Some(nodes) = options.bootstrap_expect {
-        builder = builder.with_bootstrap_expect(nodes);
-    }
+    let mut defaults = Config::default();
+    defaults.listen = vec![(Ipv4Addr::UNSPECIFIED, 4_433).into()];
+    defaults.prometheus_addr = Some((Ipv4Addr::UNSPECIFIED, 9_464).into());
+    let mut builder = NetworkBuilder::from_env()?.with_config(defaults);
     if let Some(operator) = options.operator {
         builder = builder.with_operators([operator]);
-    }
-    if let Some(name) = options.name {
-        builder = builder.with_name(name);
     }
     let network = builder.build().await?;
 

@@ -17,10 +17,8 @@ const IN_FLIGHT: usize = 1_024;
 /// [`JoinError`].
 pub async fn join(network: &Network) -> Result<Group<Exchange>, JoinError> {
     let groups = network.groups();
-    // Anybody who knows the key is a member. Keep it secret in production.
-    let builder = groups
-        .with_key(GroupKey::from_bytes([7; 32]))
-        .with_name("matchers");
+    // Every node of the network can join. To restrict the group, use `GroupKey::from_secret`.
+    let builder = groups.with_key(GroupKey::named("matchers"));
     builder.with_state_machine(Exchange::default()).join().await
 }
 

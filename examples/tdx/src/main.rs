@@ -32,12 +32,12 @@ static FIRMWARE: OnceLock<Measurement> = OnceLock::new();
 
 stream! {
     /// What only the right software may see.
-    pub Secrets = String, "tdx.secrets", consumer require_ticket trusted()
+    pub Secrets = String, "tdx.secrets", consumer require_ticket: trusted()
 }
 
 collection! {
     /// How many secrets each consumer has seen. Only equal trust domains have it.
-    pub Seen = Map<String, u64>, "tdx.seen", require_ticket Tdx::new().require_own_mrtd().require_own_rtmr2()
+    pub Seen = Map<String, u64>, "tdx.seen", require_ticket: Tdx::new().require_own_mrtd().require_own_rtmr2()
 }
 
 /// The trust domains that may consume secrets.

@@ -151,7 +151,7 @@ async fn fill(writer: &MapWriter<u64, u64>, entries: u64) {
 /// The role of the writer.
 async fn write(cores: Cores) {
     let network = node(None).await;
-    let writer = Numbers::online_writer(&network, ID).await;
+    let writer = Numbers::builder(&network, ID).online_writer().await;
     let writer = writer.expect("alone it is a majority");
     fill(&writer, ENTRIES).await;
     let (alone, memory_before) = (write_for(&writer, SPAN * 2).await, peak_memory());
@@ -192,7 +192,7 @@ async fn write(cores: Cores) {
 async fn read(writer: PeerAddr) {
     let network = node_at(Some(writer)).await;
     let (start, since) = (Instant::now(), processor_time());
-    let reader = Numbers::online_reader(&network, ID).await;
+    let reader = Numbers::builder(&network, ID).online_reader().await;
     let reader = reader.expect("the writer is up");
     let (took, cost) = (start.elapsed(), processor_time() - since);
     assert_eq!(reader.len() as u64, ENTRIES);
@@ -210,11 +210,13 @@ async fn read(writer: PeerAddr) {
 /// One writer and sixteen readers, all in one process.
 pub(crate) async fn crowd() {
     let writing = node(None).await;
-    let writer = Numbers::online_writer(&writing, ID).await;
+    let writer = Numbers::builder(&writing, ID).online_writer().await;
     let writer = writer.expect("alone it is a majority");
     let alone = write_for(&writer, SPAN).await;
     let networks: Vec<Network> = join_all((0..READERS).map(|_| node(Some(&writing)))).await;
-    let opening = networks.iter().map(|it| Numbers::online_reader(it, ID));
+    let opening = networks
+        .iter()
+        .map(|it| Numbers::builder(it, ID).online_reader());
     let opened = join_all(opening).await.into_iter();
     let readers: Vec<_> = opened.map(|it| it.expect("the writer is up")).collect();
     let mut times = Vec::with_capacity(CALLS);

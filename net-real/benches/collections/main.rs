@@ -111,10 +111,12 @@ impl Cluster {
             networks.push(node(networks.first()).await);
         }
         let (reading, writing) = networks.split_last().expect("there are some");
-        let opening = writing.iter().map(|node| Numbers::online_writer(node, ID));
+        let opening = writing
+            .iter()
+            .map(|node| Numbers::builder(node, ID).online_writer());
         let writers = join_all(opening).await.into_iter();
         let mut writers: Vec<_> = writers.map(|it| it.expect("a majority is up")).collect();
-        let reader = Numbers::online_reader(reading, ID).await;
+        let reader = Numbers::builder(reading, ID).online_reader().await;
         let reader = reader.expect("a majority is up");
         // All vote before anything is measured.
         while writers[0].status().voters.len() < count {
@@ -242,7 +244,7 @@ async fn late_reader() {
     }
     let late = node(cluster.networks.first()).await;
     let start = Instant::now();
-    let reader = Numbers::online_reader(&late, ID).await;
+    let reader = Numbers::builder(&late, ID).online_reader().await;
     let reader = reader.expect("a majority is up");
     let took = start.elapsed();
     assert_eq!(reader.len() as u64, ENTRIES);

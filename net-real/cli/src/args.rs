@@ -620,6 +620,21 @@ mod tests {
     }
 
     #[test]
+    fn the_library_reads_every_variable_of_a_node() {
+        use smalti::env::FromEnv as _;
+
+        let arguments = Arguments::command();
+        let options = arguments.find_subcommand("node").unwrap().get_arguments();
+        for name in options.filter_map(|option| option.get_env()?.to_str()) {
+            if !["SMALTI_VERBOSE", "SMALTI_QUIET"].contains(&name) {
+                let result =
+                    smalti::NetworkBuilder::from_vars([("SMALTI_NETWORK", "a"), (name, "")]);
+                assert_eq!(result.err().expect(name).variable(), name);
+            }
+        }
+    }
+
+    #[test]
     fn timeouts_are_positive_and_bounded() {
         assert_eq!(parse_seconds("0.5"), Ok(Duration::from_millis(500)));
         for wrong in ["0", "-1", "nan", "inf", "4000", "soon"] {

@@ -100,19 +100,25 @@ async fn a_durable_map_is_there_after_a_restart_and_refuses_other_types() {
     let start = || builder(None).with_data_dir(scratch.0.clone()).build();
     let durable = || quick().with_storage(Storage::Durable);
     let network = start().await.unwrap();
-    let opened = Map::<u32, String>::online_writer_with_config(&network, "durable", durable());
+    let opened = Map::<u32, String>::builder(&network, "durable")
+        .with_config(durable())
+        .online_writer();
     let map = bounded(opened).await.unwrap();
     let entries = (0..1_000).map(|number| (number, number.to_string()));
     assert_eq!(*bounded(map.extend(entries)).await.unwrap(), 1_000);
     bounded(network.shutdown()).await;
 
     let network = start().await.unwrap();
-    let opened = Map::<u32, u64>::online_writer_with_config(&network, "durable", durable());
+    let opened = Map::<u32, u64>::builder(&network, "durable")
+        .with_config(durable())
+        .online_writer();
     let error = bounded(opened).await.unwrap_err();
     assert!(matches!(error, OpenError::Schema(_)), "{error}");
     let says = error.to_string();
     assert!(says.contains("String there, u64 here"), "{says}");
-    let opened = Map::<u32, String>::online_writer_with_config(&network, "durable", durable());
+    let opened = Map::<u32, String>::builder(&network, "durable")
+        .with_config(durable())
+        .online_writer();
     let map = bounded(opened).await.unwrap();
     assert_eq!((map.len(), map.get(&999)), (1_000, Some("999".to_owned())));
     bounded(network.shutdown()).await;
@@ -123,9 +129,13 @@ async fn who_does_not_know_the_secret_has_another_collection() {
     let first = builder(None).build().await.unwrap();
     let second = builder(Some(&first)).build().await.unwrap();
     let secret = || quick().with_secret(GroupKey::from_bytes([7; 32]));
-    let closed = Set::<u8>::online_writer_with_config(&first, "guests", secret());
+    let closed = Set::<u8>::builder(&first, "guests")
+        .with_config(secret())
+        .online_writer();
     let closed = bounded(closed).await.unwrap();
-    let open = Set::<u8>::online_writer_with_config(&second, "guests", quick());
+    let open = Set::<u8>::builder(&second, "guests")
+        .with_config(quick())
+        .online_writer();
     let open = bounded(open).await.unwrap();
     bounded(closed.insert(1)).await.unwrap();
     bounded(open.insert(2)).await.unwrap();

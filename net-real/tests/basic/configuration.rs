@@ -1,9 +1,11 @@
-//! The book says what the defaults are.
+//! The documented defaults, and configuration from the environment.
 
 use std::fmt::Debug;
 
-use smalti::discovery;
+use smalti::env::FromEnv;
 use smalti::groups::{BondsConfig, ConsensusConfig};
+use smalti::network::Config;
+use smalti::{NetworkBuilder, SecretKey, discovery};
 
 const PAGE: &str = include_str!("../../../docs/src/configuration.md");
 
@@ -23,7 +25,7 @@ fn has(heading: &str, config: &impl Debug) {
     for field in fields.filter(|field| !field.starts_with([' ', '}', ')', ']'])) {
         let (name, value) = field.split_once(": ").expect("a field has a name");
         // These fields are internal.
-        if ["remembered", "mutant"].contains(&name) {
+        if ["remembered", "mutant", "storage"].contains(&name) {
             continue;
         }
         let row = match value.strip_suffix(',') {
@@ -36,7 +38,88 @@ fn has(heading: &str, config: &impl Debug) {
 
 #[test]
 fn the_book_has_every_setting_with_its_default() {
+    has("Configuration file", &Config::default());
     has("Discovery", &discovery::Config::default());
     has("Groups and collections", &ConsensusConfig::default());
     has("Connections between members", &BondsConfig::default());
+}
+
+#[tokio::test]
+async fn a_node_starts_from_variables() {
+    let (key, secret) = ("07".repeat(32), "08".repeat(32));
+    let file = format!(
+        "{}/env-{}.secret",
+        env!("CARGO_TARGET_TMPDIR"),
+        std::process::id()
+    );
+    std::fs::write(&file, format!("{secret}\n")).unwrap();
+    let common = [
+        ("SMALTI_NETWORK", "variables"),
+        ("SMALTI_LISTEN", "127.0.0.1:0"),
+        ("SMALTI_NO_AUTO_BOOTSTRAP", "true"),
+    ];
+    let start = |own: &[(&str, &str)]| {
+        NetworkBuilder::from_vars(common.iter().chain(own).copied())
+            .unwrap()
+            .build()
+    };
+    let first = start(&[
+        ("SMALTI_NETWORK_SECRET_FILE", &file),
+        ("SMALTI_NODE_KEY", &key),
+        ("SMALTI_TAG", "a,b"),
+    ]);
+    let first = first.await.unwrap();
+    std::fs::remove_file(&file).unwrap();
+    assert_eq!(first.local().id(), SecretKey::from(key.as_str()).peer_id());
+
+    // A bootstrap peer without an id must prove the same secret.
+    let address = first.local().addr().addresses[0].to_string();
+    let second = start(&[
+        ("SMALTI_NETWORK_SECRET", &secret),
+        ("SMALTI_BOOTSTRAP", &address),
+    ]);
+    let second = second.await.unwrap();
+    let mut events = second.discovery().events();
+    let discovered = async {
+        loop {
+            if let Some(entry) = second.discovery().catalog().get(&first.local().id()) {
+                return entry.tags().len();
+            }
+            let _ = events.recv().await;
+        }
+    };
+    let limit = std::time::Duration::from_secs(30);
+    assert_eq!(second.clock().timeout(limit, discovered).await, Some(2));
+    second.shutdown().await;
+    first.shutdown().await;
+}
+
+#[test]
+fn an_error_names_the_variable_and_hides_the_secret() {
+    let error = |variables: &[(&str, &str)]| {
+        NetworkBuilder::from_vars(variables.iter().copied())
+            .err()
+            .unwrap()
+    };
+    assert_eq!(error(&[]).variable(), "SMALTI_NETWORK");
+    for (name, value) in [
+        ("SMALTI_SECRET", "hunter2"),
+        ("SMALTI_NETWORK_SECRET", " "),
+        ("SMALTI_NODE_KEY", "hunter2"),
+        ("SMALTI_NODE_KEY_FILE", "/dev/null"),
+        ("SMALTI_LISTEN", "4433"),
+        ("SMALTI_BOOTSTRAP", "host:1 host"),
+        ("SMALTI_BOOTSTRAP_WAIT", "soon"),
+        ("SMALTI_RELAY", "maybe"),
+    ] {
+        let mut variables = vec![("SMALTI_NETWORK", "a"), (name, value)];
+        if name == "SMALTI_NODE_KEY" {
+            variables.push(("SMALTI_NODE_KEY_FILE", "key"));
+        }
+        let message = error(&variables).to_string();
+        assert!(
+            message.contains(&format!("{name}:")) && !message.contains("hunter2"),
+            "{message}"
+        );
+    }
 }

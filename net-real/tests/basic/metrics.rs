@@ -70,11 +70,9 @@ async fn a_scrape_has_what_is_documented_and_nothing_else() {
     let directory = std::env::temp_dir().join(format!("smalti-metrics-{}", std::process::id()));
     let first = node(None).with_data_dir(&directory).build().await.unwrap();
     let second = node(Some(&first)).build().await.unwrap();
-    let prices = Map::<String, u64>::online_writer_with_config(
-        &first,
-        unique_id!("prices"),
-        CollectionConfig::default().with_storage(Storage::Durable),
-    );
+    let prices = Map::<String, u64>::builder(&first, unique_id!("prices"))
+        .with_config(CollectionConfig::default().with_storage(Storage::Durable))
+        .online_writer();
     let prices = soon("the map", prices).await.unwrap();
     for number in 0..20 {
         let written = prices.insert("bread".to_owned(), number);
@@ -141,7 +139,9 @@ async fn a_node_is_ready_once_its_groups_answer() {
     assert_eq!(get(&first, "/else").await.0, 404);
     // The first node waits until the second node creates the map.
     let config = CollectionConfig::default().join_only();
-    let prices = Map::<u8, u8>::writer_with_config(&first, unique_id!("prices"), config);
+    let prices = Map::<u8, u8>::builder(&first, unique_id!("prices"))
+        .with_config(config)
+        .writer();
     let prices = soon("the first", prices).await.unwrap();
     let (status, why) = get(&first, "/readyz").await;
     assert_eq!(status, 503);

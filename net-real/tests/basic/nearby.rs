@@ -20,8 +20,8 @@ async fn nodes_that_know_the_name_of_their_network_alone_find_each_other() {
     let met = async {
         let id = unique_id();
         let maps = tokio::join!(
-            Map::<String, u32>::online_writer(&a, id),
-            Map::<String, u32>::online_writer(&b, id)
+            Map::<String, u32>::builder(&a, id).online_writer(),
+            Map::<String, u32>::builder(&b, id).online_writer()
         );
         let (of_a, of_b) = (maps.0.unwrap(), maps.1.unwrap());
         of_a.insert("a".to_owned(), 1).await.unwrap();

@@ -26,7 +26,10 @@ use crate::time::{EPOCH, NodeClock, SimTime};
 ///
 /// async fn open(network: &Network) -> Result<Writer<Map<u32, u32>>, Box<dyn std::error::Error + Send + Sync>> {
 ///     let durable = CollectionConfig::default().with_storage(Storage::Durable);
-///     Ok(Map::online_writer_with_config(network, unique_id!("accounts"), durable).await?)
+///     Ok(Map::builder(network, unique_id!("accounts"))
+///         .with_config(durable)
+///         .online_writer()
+///         .await?)
 /// }
 /// let on_disk = |builder: NetworkBuilder| builder.with_data_dir("data");
 ///

@@ -27,7 +27,7 @@ use crate::history::{ClientId, History};
 /// }
 ///
 /// async fn work(network: Network, number: u32, calls: Calls<Op, Option<u32>, Option<u32>>) -> AppResult {
-///     let map = Map::<u8, u32>::online_writer(&network, unique_id!("one number")).await?;
+///     let map = Map::<u8, u32>::builder(&network, unique_id!("number")).online_writer().await?;
 ///     let put = async { map.insert(1, number).await.map(|put| put.output) };
 ///     calls.call(Op::Put(number), put).await?;
 ///     let get = async { map.strong().await.map(|contents| contents.get(&1).copied()) };

@@ -25,7 +25,7 @@ fn follow(map: &mut BTreeMap<u32, u32>, change: &MapChange<u32, u32>) {
 fn who_follows_the_changes_comes_to_the_contents() {
     let simulation = Simulation::new(121)
         .service("a", |network| async move {
-            let map = Numbers::online_writer(&network, ID).await?;
+            let map = Numbers::builder(&network, ID).online_writer().await?;
             for round in 0..50 {
                 map.insert(round % 7, round).await?;
                 map.extend([(round % 3, 0), (round % 5, 1)]).await?;
@@ -38,7 +38,7 @@ fn who_follows_the_changes_comes_to_the_contents() {
             stay(map).await
         })
         .host("reader", |network| async move {
-            let map = Numbers::online_reader(&network, ID).await?;
+            let map = Numbers::builder(&network, ID).online_reader().await?;
             let mut followed = BTreeMap::new();
             let mut changes = map.changes(None);
             let mut half = None;
@@ -67,10 +67,11 @@ fn who_follows_the_changes_comes_to_the_contents() {
 fn what_is_acknowledged_at_one_host_is_awaited_at_another() {
     let simulation = Simulation::new(122)
         .service("a", |network| async move {
-            let map = Numbers::online_writer(&network, ID).await?;
+            let map = Numbers::builder(&network, ID).online_writer().await?;
             // Tells the version in a second map.
             let versions =
-                Map::<u32, smalti_core::collections::Version>::online_writer(&network, "versions")
+                Map::<u32, smalti_core::collections::Version>::builder(&network, "versions")
+                    .online_writer()
                     .await?;
             for number in 0..20 {
                 let written = map.insert(number, number).await?;
@@ -81,7 +82,8 @@ fn what_is_acknowledged_at_one_host_is_awaited_at_another() {
         .host("reader", |network| async move {
             let map = Numbers::reader(&network, ID).await?;
             let versions =
-                Map::<u32, smalti_core::collections::Version>::online_reader(&network, "versions")
+                Map::<u32, smalti_core::collections::Version>::builder(&network, "versions")
+                    .online_reader()
                     .await?;
             for number in 0..20 {
                 let version = loop {

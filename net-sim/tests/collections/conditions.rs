@@ -41,7 +41,7 @@ async fn transfer(
 }
 
 async fn teller(network: Network, first: u32, made: Rc<Cell<u32>>) -> AppResult {
-    let accounts = Accounts::online_writer(&network, ID).await?;
+    let accounts = Accounts::builder(&network, ID).online_writer().await?;
     let mut opening = accounts.batch();
     opening.require(0, None);
     opening.extend((0..ACCOUNTS).map(|account| (account, EACH)));
@@ -64,7 +64,7 @@ async fn teller(network: Network, first: u32, made: Rc<Cell<u32>>) -> AppResult 
 
 /// Looks at every state that the accounts are in.
 async fn auditor(network: Network, made: Rc<Cell<u32>>) -> AppResult {
-    let accounts = Accounts::online_reader(&network, ID).await?;
+    let accounts = Accounts::builder(&network, ID).online_reader().await?;
     let clock = network.clock();
     let end = clock.now() + Duration::from_secs(15);
     while clock.now() < end {

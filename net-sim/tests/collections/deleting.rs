@@ -76,7 +76,10 @@ async fn host(network: Network, name: &'static str, hosts: Hosts) -> AppResult {
             sleep(TICK).await;
         }
         let config = CollectionConfig::default().with_storage(Storage::Durable);
-        let map = Map::writer_with_config(&network, "tenant", config).await?;
+        let map = Map::builder(&network, "tenant")
+            .with_config(config)
+            .writer()
+            .await?;
         hosts.first_len.borrow_mut().remove(name);
         hosts
             .open

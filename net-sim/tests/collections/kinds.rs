@@ -28,7 +28,7 @@ fn out_of_bounds<C, R>(result: &Result<R, WriteError<C>>) -> (u64, u64) {
 fn a_vec_tells_each_writer_what_became_of_its_operation() {
     let simulation = Simulation::new(111)
         .service("a", |network| async move {
-            let items = Items::online_writer(&network, ID).await?;
+            let items = Items::builder(&network, ID).online_writer().await?;
             let text = |text: &str| text.to_owned();
             assert_eq!(*items.pop_back().await?, None);
             assert_eq!(*items.push_back(text("b")).await?, 0);
@@ -36,7 +36,10 @@ fn a_vec_tells_each_writer_what_became_of_its_operation() {
             items.push_front(text("a")).await?;
             assert_eq!(out_of_bounds(&items.insert(4, text("x")).await), (4, 3));
             assert_eq!(out_of_bounds(&items.remove(3).await), (3, 3));
-            assert_eq!(out_of_bounds(&items.swap(0, u64::MAX).await), (u64::MAX, 3));
+            assert_eq!(
+                out_of_bounds(&items.swap(0, usize::MAX).await),
+                (u64::MAX, 3)
+            );
             items.insert(3, text("d")).await?;
             assert_eq!(*items.remove(1).await?, "b");
             items.swap(0, 2).await?;
@@ -57,7 +60,7 @@ fn a_vec_tells_each_writer_what_became_of_its_operation() {
             stay(items).await
         })
         .host("reader", |network| async move {
-            let items = Items::online_reader(&network, ID).await?;
+            let items = Items::builder(&network, ID).online_reader().await?;
             let mut updated = items.when().updated();
             while items.back().as_deref() != Some("z") {
                 (&mut updated).await;
@@ -76,8 +79,10 @@ fn a_vec_tells_each_writer_what_became_of_its_operation() {
 #[test]
 fn a_set_tells_what_is_new() {
     let simulation = Simulation::new(112).host("a", |network| async move {
-        let set = Set::<u32>::online_writer(&network, ID).await?;
-        let other = Set::<u32>::online_writer(&network, "other").await?;
+        let set = Set::<u32>::builder(&network, ID).online_writer().await?;
+        let other = Set::<u32>::builder(&network, "other")
+            .online_writer()
+            .await?;
         assert!(*set.insert(1).await? && !*set.insert(1).await?);
         assert_eq!(*set.extend([1, 2, 3]).await?, 2);
         assert!(!set.is_subset(&other));
@@ -103,7 +108,7 @@ fn what_is_popped_from_a_queue_goes_to_one_host_alone() {
         simulation = simulation.host(name, move |network| {
             let popped = popped.clone();
             async move {
-                let queue = Queue::online_writer(&network, ID).await?;
+                let queue = Queue::builder(&network, ID).online_writer().await?;
                 if name == "a" {
                     let entries = (0..ENTRIES as u32).map(|n| (n, n.to_string(), 0));
                     queue.extend(entries).await?;
@@ -136,7 +141,7 @@ fn what_is_popped_from_a_queue_goes_to_one_host_alone() {
 #[test]
 fn a_queue_is_ordered_by_priority_from_both_ends() {
     let simulation = Simulation::new(114).host("a", |network| async move {
-        let queue = Queue::online_writer(&network, ID).await?;
+        let queue = Queue::builder(&network, ID).online_writer().await?;
         let text = |text: &str| text.to_owned();
         queue.insert(5, text("a"), 50).await?;
         queue.insert(3, text("b"), 30).await?;
@@ -191,7 +196,9 @@ fn of_those_who_race_for_a_once_one_wins_and_all_learn_what_it_wrote() {
         simulation = simulation.host(name, move |network| {
             let results = results.clone();
             async move {
-                let once = Once::<String>::online_writer(&network, ID).await?;
+                let once = Once::<String>::builder(&network, ID)
+                    .online_writer()
+                    .await?;
                 // The creator is online first, and would always win.
                 while once.status().voters.len() < HOSTS.len() {
                     smalti_sim::sleep(Duration::from_millis(10)).await;
@@ -221,14 +228,14 @@ fn of_those_who_race_for_a_once_one_wins_and_all_learn_what_it_wrote() {
 fn who_awaits_a_value_is_told_once_it_is_written() {
     let simulation = Simulation::new(116)
         .service("a", |network| async move {
-            let once = Once::<u64>::online_writer(&network, ID).await?;
+            let once = Once::<u64>::builder(&network, ID).online_writer().await?;
             tokio::time::sleep(Duration::from_secs(5)).await;
             assert!(once.is_empty());
             once.write(7).await?.expect("nobody else writes");
             stay(once).await
         })
         .host("reader", |network| async move {
-            let once = Once::<u64>::online_reader(&network, ID).await?;
+            let once = Once::<u64>::builder(&network, ID).online_reader().await?;
             assert_eq!((once.read(), once.await_value().await?), (None, 7));
             Ok(())
         });
@@ -255,7 +262,7 @@ fn no_exchange_is_lost_between_hosts() {
     let mut simulation = Simulation::new(117);
     for name in HOSTS {
         simulation = simulation.host(name, move |network| async move {
-            let cell = Cell::<u64>::online_writer(&network, ID).await?;
+            let cell = Cell::<u64>::builder(&network, ID).online_writer().await?;
             count(&cell, TIMES).await?;
             while cell.strong().await?.read() < Some(&(TIMES * HOSTS.len() as u64)) {
                 cell.when().updated().await;
@@ -270,7 +277,9 @@ fn no_exchange_is_lost_between_hosts() {
 #[test]
 fn a_cell_holds_one_value_or_none() {
     let simulation = Simulation::new(118).host("a", |network| async move {
-        let cell = Cell::<String>::online_writer(&network, ID).await?;
+        let cell = Cell::<String>::builder(&network, ID)
+            .online_writer()
+            .await?;
         assert_eq!(*cell.write("a".to_owned()).await?, None);
         assert_eq!(*cell.set("b".to_owned()).await?, Some("a".to_owned()));
         assert_eq!(*cell.clear().await?, Some("b".to_owned()));

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
-use smalti_core::collections::{CollectionConfig, Map, MapChange, OpenError, SyncConfig};
-use smalti_core::groups::Index;
+use smalti_core::collections::{CollectionConfig, Map, MapChange, OpenError};
+use smalti_core::groups::{ConsensusConfig, Index};
 use smalti_sim::Simulation;
 use tokio::time::sleep;
 
@@ -46,7 +46,7 @@ fn what_each_writes_all_read_in_the_same_order() {
     let seen: Seen = Rc::default();
     for name in WRITERS {
         simulation = simulation.service(name, move |network| async move {
-            let map = Numbers::online_writer(&network, ID).await?;
+            let map = Numbers::builder(&network, ID).online_writer().await?;
             for number in 0..KEYS {
                 let written = map.insert(key(name, number), number).await?;
                 assert_eq!(written.output, None);
@@ -62,7 +62,7 @@ fn what_each_writes_all_read_in_the_same_order() {
         simulation = simulation.host(name, move |network| {
             let seen = seen.clone();
             async move {
-                let map = Numbers::online_reader(&network, ID).await?;
+                let map = Numbers::builder(&network, ID).online_reader().await?;
                 let mut updated = map.when().updated();
                 loop {
                     let view = map.view();
@@ -97,7 +97,9 @@ fn what_each_writes_all_read_in_the_same_order() {
 #[test]
 fn a_map_tells_each_writer_what_became_of_its_operation() {
     let simulation = Simulation::new(105).host("a", |network| async move {
-        let map = Map::<u32, u32>::online_writer(&network, ID).await?;
+        let map = Map::<u32, u32>::builder(&network, ID)
+            .online_writer()
+            .await?;
         assert_eq!(*map.insert(1, 10).await?, None);
         assert_eq!(*map.insert(1, 11).await?, Some(10));
         assert_eq!(*map.extend([(1, 12), (2, 20), (3, 30), (3, 31)]).await?, 2);
@@ -129,7 +131,7 @@ fn a_map_outlives_its_leader_and_loses_nothing() {
         simulation = simulation.service(name, move |network| {
             let (acknowledged, leaders) = (acknowledged.clone(), leaders.clone());
             async move {
-                let map = Numbers::online_writer(&network, ID).await?;
+                let map = Numbers::builder(&network, ID).online_writer().await?;
                 for number in 0.. {
                     map.insert(key(name, number), number).await?;
                     acknowledged.borrow_mut().insert(key(name, number), number);
@@ -144,7 +146,7 @@ fn a_map_outlives_its_leader_and_loses_nothing() {
     simulation = simulation.host("reader", move |network| {
         let seen = seen.clone();
         async move {
-            let map = Numbers::online_reader(&network, ID).await?;
+            let map = Numbers::builder(&network, ID).online_reader().await?;
             while seen.borrow().len() < 600 {
                 sleep(Duration::from_millis(100)).await;
             }
@@ -179,16 +181,18 @@ fn a_map_outlives_its_leader_and_loses_nothing() {
 fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
     // So little is kept that nobody who comes late finds the beginning.
     let config = || {
-        CollectionConfig::default().with_sync_config(SyncConfig {
-            snapshot_interval: 32,
-            log_window: 8,
-            ..SyncConfig::default()
-        })
+        let consensus = ConsensusConfig::default()
+            .with_snapshot_interval(32)
+            .with_log_window(8);
+        CollectionConfig::default().with_consensus_config(consensus)
     };
     let mut simulation = Simulation::new(103);
     for name in WRITERS {
         simulation = simulation.service(name, move |network| async move {
-            let map = Map::<u64, [u64; 32]>::writer_with_config(&network, ID, config()).await?;
+            let map = Map::<u64, [u64; 32]>::builder(&network, ID)
+                .with_config(config())
+                .writer()
+                .await?;
             map.online().await?;
             if name == "a" {
                 for first in (0..5_000).step_by(100) {
@@ -205,7 +209,10 @@ fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
     }
     let simulation = simulation.host("late", move |network| async move {
         sleep(Duration::from_secs(20)).await;
-        let map = Map::<u64, [u64; 32]>::online_reader_with_config(&network, ID, config()).await?;
+        let map = Map::<u64, [u64; 32]>::builder(&network, ID)
+            .with_config(config())
+            .online_reader()
+            .await?;
         // A reader that begins with what is there misses nothing after it.
         let mut changes = map.changes(map.version());
         let changed = changes.next().await.ok_or("the map has stopped")??;
@@ -241,11 +248,13 @@ fn who_comes_late_is_given_a_snapshot_while_writes_go_on() {
 #[test]
 fn a_collection_is_open_once_on_a_node_and_ends_with_its_last_handle() {
     let simulation = Simulation::new(104).host("a", |network| async move {
-        let map = Numbers::online_writer(&network, ID).await?;
+        let map = Numbers::builder(&network, ID).online_writer().await?;
         let again = Numbers::reader(&network, ID).await;
         assert!(matches!(again, Err(OpenError::Join(_))), "{again:?}");
         // Another id, or another kind, is another collection.
-        let other = Numbers::online_writer(&network, "another").await?;
+        let other = Numbers::builder(&network, "another")
+            .online_writer()
+            .await?;
         other.insert("x".to_owned(), 1).await?;
         assert!(map.is_empty());
         map.insert("y".to_owned(), 1).await?;

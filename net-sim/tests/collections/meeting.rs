@@ -33,7 +33,7 @@ async fn split(control: &Control, others: &[&'static str], done: &Cell<u32>) {
 
 /// Writes so many keys with this value, and notes that it has.
 async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> AppResult {
-    let map = Numbers::online_writer(&network, ID).await?;
+    let map = Numbers::builder(&network, ID).online_writer().await?;
     for key in 0..keys {
         map.insert(key, value).await?;
     }
@@ -54,7 +54,7 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
 
 /// Follows a map from its beginning in a generation that is discarded, into the one that goes on.
 async fn follow(network: Network) -> AppResult {
-    let map = Numbers::online_reader(&network, ID).await?;
+    let map = Numbers::builder(&network, ID).online_reader().await?;
     let mut changes = map.changes(None);
     let (mut at, mut told) = (None::<Version>, Vec::new());
     let lagged = loop {
@@ -127,7 +127,7 @@ fn who_follows_a_generation_that_is_discarded_is_told_and_goes_on_in_the_other()
 
 /// Writes entries at the side that is discarded, and writes them again when both sides have met.
 async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
-    let map = Numbers::online_writer(&network, ID).await?;
+    let map = Numbers::builder(&network, ID).online_writer().await?;
     map.extend([(0, 1), (1, 2), (AFTER, 2)]).await?;
     let changed = map.when().generation_changed();
     done.set(done.get() + 1);
@@ -159,7 +159,7 @@ fn what_was_discarded_is_written_again_where_nothing_else_is_there() {
         .service("a", move |network| {
             let (done, has_all) = (written.clone(), seen.clone());
             async move {
-                let map = Numbers::online_writer(&network, ID).await?;
+                let map = Numbers::builder(&network, ID).online_writer().await?;
                 for key in 0..5 {
                     map.insert(key, 1).await?;
                 }

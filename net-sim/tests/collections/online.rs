@@ -25,7 +25,7 @@ fn written(seed: u64) -> (Simulation, Rc<Cell<bool>>) {
     let simulation = Simulation::new(seed).service("a", move |network| {
         let told = told.clone();
         async move {
-            let map = Long::online_writer(&network, ID).await?;
+            let map = Long::builder(&network, ID).online_writer().await?;
             for key in 0..ENTRIES {
                 map.insert(key, vec![0; 4 << 10]).await?;
             }
@@ -67,7 +67,7 @@ fn an_online_reader_has_what_was_acknowledged_before() {
             while !is_done.get() {
                 sleep(Duration::from_millis(100)).await;
             }
-            let map = Long::online_reader(&network, ID).await?;
+            let map = Long::builder(&network, ID).online_reader().await?;
             assert_eq!(map.len() as u64, ENTRIES);
             Ok(())
         }

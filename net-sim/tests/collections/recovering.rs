@@ -29,7 +29,10 @@ struct Board {
 /// Writes a key, and has the map go on when it has lost its quorum.
 async fn live(network: Network, key: u32, board: Board) -> AppResult {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
-    let map = Numbers::online_writer_with_config(&network, ID, config).await?;
+    let map = Numbers::builder(&network, ID)
+        .with_config(config)
+        .online_writer()
+        .await?;
     map.insert(key, 1).await?;
     while map.len() < HOSTS.len() || map.status().voters.len() < HOSTS.len() {
         sleep(Duration::from_millis(100)).await;

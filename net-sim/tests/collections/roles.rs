@@ -46,7 +46,10 @@ fn readers_follow_the_writers_through_the_loss_of_all() {
     let mut simulation = Simulation::new(161).service("writer", move |network| {
         let lives = of_writer.clone();
         async move {
-            let map = Numbers::online_writer_with_config(&network, ID, writing()).await?;
+            let map = Numbers::builder(&network, ID)
+                .with_config(writing())
+                .online_writer()
+                .await?;
             let life = *lives.borrow() + 1;
             *lives.borrow_mut() = life;
             let kept = if life == 1 { 0 } else { 50 };
@@ -63,9 +66,15 @@ fn readers_follow_the_writers_through_the_loss_of_all() {
         simulation = simulation.host(name, move |network| {
             let seen = seen.clone();
             async move {
-                let refused = Numbers::writer_with_config(&network, ID, reading()).await;
+                let refused = Numbers::builder(&network, ID)
+                    .with_config(reading())
+                    .writer()
+                    .await;
                 assert_eq!(refused.err(), Some(OpenError::ReadOnly));
-                let map = Numbers::online_reader_with_config(&network, ID, reading()).await?;
+                let map = Numbers::builder(&network, ID)
+                    .with_config(reading())
+                    .online_reader()
+                    .await?;
                 for life in [1, 2] {
                     has(&map, 49, life).await;
                     let strong = map.strong().await?;
@@ -98,7 +107,10 @@ fn another_writer_has_what_readers_have_kept_of_the_only_one() {
         .service("reader", move |network| {
             let read = of_reader.clone();
             async move {
-                let map = Numbers::online_reader_with_config(&network, ID, reading()).await?;
+                let map = Numbers::builder(&network, ID)
+                    .with_config(reading())
+                    .online_reader()
+                    .await?;
                 for key in [49, 50] {
                     has(&map, key, key).await;
                     *read.borrow_mut() = key;
@@ -109,7 +121,10 @@ fn another_writer_has_what_readers_have_kept_of_the_only_one() {
         .host("first writer", move |network| {
             let (is_gone, read) = (goes.clone(), of_first.clone());
             async move {
-                let map = Numbers::online_writer_with_config(&network, ID, writing()).await?;
+                let map = Numbers::builder(&network, ID)
+                    .with_config(writing())
+                    .online_writer()
+                    .await?;
                 for key in 0..50 {
                     map.insert(key, key).await?;
                 }
@@ -128,7 +143,10 @@ fn another_writer_has_what_readers_have_kept_of_the_only_one() {
                 while !*is_gone.borrow() {
                     sleep(Duration::from_millis(100)).await;
                 }
-                let map = Numbers::online_writer_with_config(&network, ID, writing()).await?;
+                let map = Numbers::builder(&network, ID)
+                    .with_config(writing())
+                    .online_writer()
+                    .await?;
                 assert!((0..50).all(|key| map.get(&key) == Some(key)));
                 map.insert(50, 50).await?;
                 while *read.borrow() < 50 {
@@ -141,7 +159,9 @@ fn another_writer_has_what_readers_have_kept_of_the_only_one() {
 }
 
 async fn never_online(network: Network, config: CollectionConfig) -> AppResult {
-    let opened = Numbers::online_reader_with_config(&network, ID, config);
+    let opened = Numbers::builder(&network, ID)
+        .with_config(config)
+        .online_reader();
     let waited = timeout(Duration::from_secs(20), opened).await;
     assert!(waited.is_err(), "it has met others");
     Ok(())
@@ -151,7 +171,10 @@ async fn never_online(network: Network, config: CollectionConfig) -> AppResult {
 fn those_that_differ_in_who_may_write_do_not_meet() {
     let simulation = Simulation::new(162)
         .service("writer", |network| async move {
-            let map = Numbers::online_writer_with_config(&network, ID, writing()).await?;
+            let map = Numbers::builder(&network, ID)
+                .with_config(writing())
+                .online_writer()
+                .await?;
             for key in 0.. {
                 map.insert(key, 1).await?;
                 sleep(Duration::from_secs(1)).await;
@@ -178,7 +201,10 @@ fn several_writers_decide_and_a_reader_reads_when_one_of_them_is_lost() {
         simulation = simulation.service(name, move |network| {
             let written = written.clone();
             async move {
-                let map = Numbers::online_writer_with_config(&network, ID, writing()).await?;
+                let map = Numbers::builder(&network, ID)
+                    .with_config(writing())
+                    .online_writer()
+                    .await?;
                 for number in 0.. {
                     map.insert(1_000 * place + number, number).await?;
                     *written.borrow_mut() += 1;
@@ -192,7 +218,10 @@ fn several_writers_decide_and_a_reader_reads_when_one_of_them_is_lost() {
     let simulation = simulation.host("reader", move |network| {
         let written = of_reader.clone();
         async move {
-            let map = Numbers::online_reader_with_config(&network, ID, reading()).await?;
+            let map = Numbers::builder(&network, ID)
+                .with_config(reading())
+                .online_reader()
+                .await?;
             while *written.borrow() < 200 {
                 sleep(Duration::from_millis(100)).await;
             }

@@ -69,7 +69,7 @@ fn who_comes_with_other_keys_is_refused_and_the_others_go_on() {
     let mut simulation = Simulation::new(131);
     for name in ["a", "b"] {
         simulation = simulation.service(name, |network| async move {
-            let map = Before::online_writer(&network, ID).await?;
+            let map = Before::builder(&network, ID).online_writer().await?;
             map.insert(ARTICLE, 310).await?;
             stay(map).await
         });
@@ -92,9 +92,9 @@ fn who_comes_with_other_keys_is_refused_and_the_others_go_on() {
                     );
                     assert_eq!(early.online().await, Err(OpenError::Schema(conflict())));
                     drop(early);
-                    After::online_writer(&network, ID).await.err()
+                    After::builder(&network, ID).online_writer().await.err()
                 } else {
-                    After::online_reader(&network, ID).await.err()
+                    After::builder(&network, ID).online_reader().await.err()
                 };
                 assert_eq!(error, Some(OpenError::Schema(conflict())));
                 told.set(told.get() + 1);
@@ -105,7 +105,7 @@ fn who_comes_with_other_keys_is_refused_and_the_others_go_on() {
     let simulation = simulation.host("reader", move |network| {
         let told = told.clone();
         async move {
-            let map = Before::online_reader(&network, ID).await?;
+            let map = Before::builder(&network, ID).online_reader().await?;
             while told.get() < 2 {
                 sleep(Duration::from_millis(100)).await;
             }
@@ -131,12 +131,13 @@ fn of_two_builds_that_begin_together_one_is_refused() {
                 // The host that has opened it keeps it open until the other one knows.
                 let (mut before, mut after) = (None, None);
                 let error = if name == "a" {
-                    let opened = timeout(limit, Before::online_writer(&network, ID)).await;
+                    let opened =
+                        timeout(limit, Before::builder(&network, ID).online_writer()).await;
                     opened
                         .ok()
                         .and_then(|opened| opened.map(|map| before = Some(map)).err())
                 } else {
-                    let opened = timeout(limit, After::online_writer(&network, ID)).await;
+                    let opened = timeout(limit, After::builder(&network, ID).online_writer()).await;
                     opened
                         .ok()
                         .and_then(|opened| opened.map(|map| after = Some(map)).err())
@@ -252,7 +253,10 @@ struct Board {
 /// Raises a common price, and notes one of its own, for as long as the others do.
 async fn trade<P: Price>(network: Network, host: usize, board: Rc<Board>) -> AppResult {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
-    let prices = Map::<String, P>::online_writer_with_config(&network, ID, config).await?;
+    let prices = Map::<String, P>::builder(&network, ID)
+        .with_config(config)
+        .online_writer()
+        .await?;
     let mut own = 0;
     while !board.is_over.get() {
         let present = prices.get("bread");
@@ -359,7 +363,9 @@ fn a_value_that_a_voter_cannot_read_is_refused_until_all_can() {
             let (refused, are_new) = (refused.clone(), are_new.clone());
             async move {
                 if !are_new[host].get() {
-                    let marks = Map::<u32, fewer::Mark>::online_writer(&network, ID).await?;
+                    let marks = Map::<u32, fewer::Mark>::builder(&network, ID)
+                        .online_writer()
+                        .await?;
                     marks.insert(host as u32, fewer::Mark::Cheap).await?;
                     return stay(marks).await;
                 }
@@ -383,7 +389,9 @@ fn a_value_that_a_voter_cannot_read_is_refused_until_all_can() {
         });
     }
     let simulation = simulation.host("reader", |network| async move {
-        let marks = Map::<u32, more::Mark>::online_reader(&network, ID).await?;
+        let marks = Map::<u32, more::Mark>::builder(&network, ID)
+            .online_reader()
+            .await?;
         while marks.get(&9) != Some(more::Mark::Dear) {
             sleep(Duration::from_millis(100)).await;
         }

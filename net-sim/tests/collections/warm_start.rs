@@ -29,7 +29,10 @@ async fn open(
     network: &Network,
 ) -> Result<Writer<Numbers>, Box<dyn std::error::Error + Send + Sync>> {
     let config = CollectionConfig::default().with_storage(Storage::Durable);
-    Ok(Numbers::online_writer_with_config(network, ID, config).await?)
+    Ok(Numbers::builder(network, ID)
+        .with_config(config)
+        .online_writer()
+        .await?)
 }
 
 /// The first host runs `app`, and the others are writers that do nothing.

@@ -62,7 +62,10 @@ fn protected() -> CollectionConfig {
 
 async fn member(network: Network) -> AppResult {
     add_ticket(&network).await?;
-    let map = Map::<u8, u8>::online_writer_with_config(&network, "prices", protected()).await?;
+    let map = Map::<u8, u8>::builder(&network, "prices")
+        .with_config(protected())
+        .online_writer()
+        .await?;
     map.insert(1, 2).await?;
     std::future::pending().await
 }
@@ -130,7 +133,10 @@ fn every_command_requires_all_proofs_of_a_writer() {
 
         // A writer that has joined the group passes only the id.
         add_ticket(&network).await?;
-        let map = Map::<u8, u8>::online_writer_with_config(&network, "prices", protected()).await?;
+        let map = Map::<u8, u8>::builder(&network, "prices")
+            .with_config(protected())
+            .online_writer()
+            .await?;
         assert_eq!(map.get(&1), Some(2));
         assert!(network.verify_member(a, group).await?.requires_tickets);
         Ok(network.operate(a, group, Operation::Delete).await?)
@@ -146,14 +152,20 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
         .service_with("no-ticket", closed, async |network: Network| {
             sleep(secs(60)).await;
             let config = durable().with_secret(KEY).with_write_secret(WRITE_KEY);
-            let _map = Map::<u8, u8>::writer_with_config(&network, "prices", config).await?;
+            let _map = Map::<u8, u8>::builder(&network, "prices")
+                .with_config(config)
+                .writer()
+                .await?;
             std::future::pending().await
         })
         .service_with("reader", closed, async |network: Network| {
             add_ticket(&network).await?;
             let config = durable().with_secret(KEY);
             let config = config.with_write_verifier(WRITE_KEY.verifier());
-            let _map = Map::<u8, u8>::reader_with_config(&network, "prices", config).await?;
+            let _map = Map::<u8, u8>::builder(&network, "prices")
+                .with_config(config)
+                .reader()
+                .await?;
             std::future::pending().await
         });
     let [a, no_ticket, reader] = ["a", "no-ticket", "reader"].map(|it| simulation.peer_id(it));
@@ -181,7 +193,10 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
 #[test]
 fn a_member_refuses_to_skip_an_entry_that_it_has_not_reached() {
     let member = async |network: Network| {
-        let _map = Map::<u8, u8>::online_writer_with_config(&network, "prices", durable()).await?;
+        let _map = Map::<u8, u8>::builder(&network, "prices")
+            .with_config(durable())
+            .online_writer()
+            .await?;
         std::future::pending().await
     };
     let simulation = Simulation::new(3)
@@ -226,7 +241,10 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
                     add_ticket(&network).await?;
                     sleep(secs(90)).await;
                     let config = durable().require_ticket(Staff);
-                    let map = Map::<u8, u8>::writer_with_config(&network, "prices", config).await?;
+                    let map = Map::<u8, u8>::builder(&network, "prices")
+                        .with_config(config)
+                        .writer()
+                        .await?;
                     assert!(timeout(secs(200), map.when().online()).await.is_err());
                     map.when().online().await;
                     assert!(is_deleted.get());
@@ -241,7 +259,9 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
         let b = simulation.peer_id("b");
         simulation
             .host_with("guest", closed, async |network: Network| {
-                let map = Map::<u8, u8>::online_writer_with_config(&network, "prices", durable());
+                let map = Map::<u8, u8>::builder(&network, "prices")
+                    .with_config(durable())
+                    .online_writer();
                 let map = map.await?;
                 map.insert(0, 0).await?;
                 network.shutdown().await;

@@ -94,7 +94,7 @@ fn a_backup_is_put_back_on_all_members_though_one_crashes_meanwhile() {
                     let shared = shared.clone();
                     async move {
                         shared.names.borrow_mut().insert(network.local().id(), name);
-                        let prices = Map::online_writer(&network, PRICES).await?;
+                        let prices = Map::builder(&network, PRICES).online_writer().await?;
                         shared.prices.borrow_mut().push(prices);
                         std::future::pending().await
                     }

@@ -130,7 +130,10 @@ async fn node(
     let config = CollectionConfig::default()
         .with_consensus_config(consensus)
         .with_storage(Storage::Durable);
-    let map = Map::<u32, ()>::writer_with_config(&network, "orders", config).await?;
+    let map = Map::<u32, ()>::builder(&network, "orders")
+        .with_config(config)
+        .writer()
+        .await?;
     while !nodes.is_over.get() {
         let request = nodes.get(host).request.take();
         let result = match request {

@@ -30,7 +30,10 @@ type Nodes = Rc<RefCell<[Observed; 3]>>;
 /// Holds a lease and writes to a map ten times per second. Both are durable.
 async fn node(network: Network, me: usize, nodes: Nodes) -> AppResult {
     let durable = || CollectionConfig::default().with_storage(Storage::Durable);
-    let map = Map::<usize, u32>::online_writer_with_config(&network, "map", durable()).await?;
+    let map = Map::<usize, u32>::builder(&network, "map")
+        .with_config(durable())
+        .online_writer()
+        .await?;
     let config = LeaseConfig::default().with_collection_config(durable());
     let leases: Leases<usize> = Leases::open_with_config(&network, "leases", config).await?;
     let lease = leases.lock(me).await?;

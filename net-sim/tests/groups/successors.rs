@@ -17,7 +17,7 @@ type Observed = Rc<RefCell<BTreeMap<&'static str, (usize, usize)>>>;
 
 /// Inserts one key that is unique to this run of the node.
 async fn node(network: Network, host: &'static str, observed: Observed) -> AppResult {
-    let map: MapWriter<String, ()> = Map::online_writer(&network, "map").await?;
+    let map: MapWriter<String, ()> = Map::builder(&network, "map").online_writer().await?;
     let key = network.local().id().to_string();
     while map.insert(key.clone(), ()).await.is_err() {}
     loop {

@@ -1,5 +1,6 @@
 //! Whole nodes under simulated faults: how they find each other, their streams, and who holds a lease.
 
+mod declarations;
 mod first_contact;
 mod functions;
 mod leases;

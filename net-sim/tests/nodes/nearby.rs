@@ -61,7 +61,9 @@ fn a_bootstrap_peer_that_is_known_by_its_id_alone_is_found() {
                     builder = builder.with_bootstrap(first.to_string().parse::<BootstrapPeer>()?);
                 }
                 let network = builder.build_on(runtime).await?;
-                let said = Map::<String, u32>::online_writer(&network, SAID).await?;
+                let said = Map::<String, u32>::builder(&network, SAID)
+                    .online_writer()
+                    .await?;
                 said.insert(network.local().id().to_string(), 1).await?;
                 while said.view().len() < READS.len() {
                     network.clock().sleep(Duration::from_millis(50)).await;
@@ -83,7 +85,9 @@ fn nodes_that_start_together_keep_what_each_has_written() {
             .map(|_| spread.mul_f64(rng.random::<f64>()))
             .collect();
         hosts(seed, &starts, move |network, name| async move {
-            let said = Map::<String, u32>::online_writer(&network, SAID).await?;
+            let said = Map::<String, u32>::builder(&network, SAID)
+                .online_writer()
+                .await?;
             said.insert(name.to_owned(), 1).await?;
             // Were there two groups, the writes of one would be discarded.
             while said.view().len() < count {
@@ -101,7 +105,9 @@ fn nodes_that_start_together_keep_what_each_has_written() {
 fn the_others_decide_once_the_first_has_left() {
     let starts = [0, 3, 4].map(Duration::from_secs);
     let simulation = hosts(1, &starts, move |network, name| async move {
-        let said = Map::<String, u32>::online_writer(&network, SAID).await?;
+        let said = Map::<String, u32>::builder(&network, SAID)
+            .online_writer()
+            .await?;
         said.insert(name.to_owned(), 1).await?;
         while said.view().len() < starts.len() {
             network.clock().sleep(Duration::from_millis(50)).await;
@@ -113,7 +119,9 @@ fn the_others_decide_once_the_first_has_left() {
         }
         network.clock().sleep(Duration::from_secs(2)).await;
         // Nobody has created this one yet.
-        let heard = Map::<String, u32>::online_writer(&network, HEARD).await?;
+        let heard = Map::<String, u32>::builder(&network, HEARD)
+            .online_writer()
+            .await?;
         heard.insert(name.to_owned(), 1).await?;
         while heard.view().len() < 2 {
             network.clock().sleep(Duration::from_millis(50)).await;

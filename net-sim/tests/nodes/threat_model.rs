@@ -34,11 +34,11 @@ const OBSOLETE: StoreId = unique_id!("obsolete");
 const PATIENCE: Duration = Duration::from_secs(20);
 const FOREVER: Duration = Duration::from_secs(100_000);
 
-smalti_core::stream!(Orders = u8, "orders", require_ticket Staff);
-smalti_core::stream!(Reports = u8, "reports", require_ticket Staff);
+smalti_core::stream!(Orders = u8, "orders", require_ticket: Staff);
+smalti_core::stream!(Reports = u8, "reports", require_ticket: Staff);
 smalti_core::stream!(News = u8, "news");
-smalti_core::function!(Pay = fn(u8) -> u8, "pay", require_ticket Staff);
-smalti_core::function!(Audit = fn(u8) -> u8, "audit", require_ticket Staff);
+smalti_core::function!(Pay = fn(u8) -> u8, "pay", require_ticket: Staff);
+smalti_core::function!(Audit = fn(u8) -> u8, "audit", require_ticket: Staff);
 
 /// Accepts a ticket until the time that the ticket contains.
 struct Staff;
@@ -132,7 +132,10 @@ type Shared = Rc<RefCell<Board>>;
 async fn replica(network: Network) -> AppResult {
     add_ticket(&network, FOREVER).await?;
     let config = Party::named("Writer").config().require_ticket(Staff);
-    let _prices = Map::<u8, u8>::writer_with_config(&network, PRICES, config).await?;
+    let _prices = Map::<u8, u8>::builder(&network, PRICES)
+        .with_config(config)
+        .writer()
+        .await?;
     pending().await
 }
 
@@ -140,16 +143,25 @@ async fn replica(network: Network) -> AppResult {
 async fn server(network: Network, board: Shared) -> AppResult {
     add_ticket(&network, FOREVER).await?;
     let config = || Party::named("Writer").config().require_ticket(Staff);
-    let prices = Map::<u8, u8>::online_writer_with_config(&network, PRICES, config()).await?;
+    let prices = Map::<u8, u8>::builder(&network, PRICES)
+        .with_config(config())
+        .online_writer()
+        .await?;
     prices.insert(0, 0).await?;
     let protocols = network.protocols().into_iter();
     board.borrow_mut().protocols = protocols
         .filter_map(|(alpn, access)| Some((alpn.as_str().split('/').nth(2)?.to_owned(), access)))
         .collect();
     board.borrow_mut().prices = network.groups().joined().first().copied();
-    let _fresh = Map::<u8, u8>::writer_with_config(&network, FRESH, config().join_only()).await?;
+    let _fresh = Map::<u8, u8>::builder(&network, FRESH)
+        .with_config(config().join_only())
+        .writer()
+        .await?;
     board.borrow_mut().groups = network.groups().joined();
-    let obsolete = Map::<u8, u8>::online_writer_with_config(&network, OBSOLETE, config()).await?;
+    let obsolete = Map::<u8, u8>::builder(&network, OBSOLETE)
+        .with_config(config())
+        .online_writer()
+        .await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
     let (mut orders, mut news) = (
         Orders::producer(&network).build()?,
@@ -240,25 +252,34 @@ async fn perform(
             observed("audit").await
         }
         "Read the collection" => {
-            let prices = Map::<u8, u8>::reader_with_config(network, PRICES, party.config()).await?;
+            let prices = Map::<u8, u8>::builder(network, PRICES)
+                .with_config(party.config())
+                .reader()
+                .await?;
             until(|| prices.contains_key(&0)).await
         }
         "Write to the collection" => {
-            let prices =
-                Map::<u8, u8>::online_writer_with_config(network, PRICES, party.config()).await?;
+            let prices = Map::<u8, u8>::builder(network, PRICES)
+                .with_config(party.config())
+                .online_writer()
+                .await?;
             prices.insert(1, 1).await?;
             observed("write").await
         }
         "Create the collection" => {
-            let _fresh =
-                Map::<u8, u8>::online_writer_with_config(network, FRESH, party.config()).await?;
+            let _fresh = Map::<u8, u8>::builder(network, FRESH)
+                .with_config(party.config())
+                .online_writer()
+                .await?;
             // With other keys, the same name denotes another group.
             let is_real = |group: &GroupId| board.borrow().groups.contains(group);
             until(|| network.groups().joined().iter().any(is_real)).await
         }
         "Delete the collection" => {
-            let obsolete =
-                Map::<u8, u8>::writer_with_config(network, OBSOLETE, party.config()).await?;
+            let obsolete = Map::<u8, u8>::builder(network, OBSOLETE)
+                .with_config(party.config())
+                .writer()
+                .await?;
             obsolete.delete().await?;
             observed("delete").await
         }
@@ -372,7 +393,10 @@ fn writer_cannot_delete_after_its_ticket_has_expired() {
         .host("writer", |network| async move {
             add_ticket(&network, PATIENCE).await?;
             let config = Party::named("Writer").config().require_ticket(Staff);
-            let prices = Map::<u8, u8>::online_writer_with_config(&network, PRICES, config).await?;
+            let prices = Map::<u8, u8>::builder(&network, PRICES)
+                .with_config(config)
+                .online_writer()
+                .await?;
             sleep(2 * PATIENCE).await;
             assert_eq!(prices.delete().await, Err(DeleteError::MissingTicket));
             Ok(())
@@ -384,14 +408,14 @@ fn writer_cannot_delete_after_its_ticket_has_expired() {
 #[test]
 fn empty_keys_are_rejected_and_line_endings_are_ignored() {
     let digits = "01".repeat(32);
-    let from_file = GroupKey::new(&format!("{digits}\n"));
+    let from_file = GroupKey::from_secret(&format!("{digits}\n"));
     assert_eq!(from_file.as_bytes(), GROUP_KEY.as_bytes());
     Simulation::new(1)
         .host("writer", |network| async move {
             let group = |key| network.groups().with_key(key);
-            let without_key = group(GroupKey::new(" ")).join().await;
+            let without_key = group(GroupKey::from_secret(" ")).join().await;
             assert_eq!(without_key.err(), Some(JoinError::EmptyKey));
-            let without_write_key = group(GROUP_KEY).with_write_key(WriteKey::new(""));
+            let without_write_key = group(GROUP_KEY).with_write_key(WriteKey::from_secret(""));
             assert_eq!(
                 without_write_key.join().await.err(),
                 Some(JoinError::EmptyKey)

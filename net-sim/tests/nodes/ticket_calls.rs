@@ -16,16 +16,16 @@ use crate::tickets::{PASS, Passes, pass};
 
 const FOREVER: u64 = 9_999;
 
-smalti_core::stream!(Both = u64, "numbers", require_ticket Passes);
-smalti_core::stream!(consumer OnlyConsuming = u64, "numbers", require_ticket Passes;);
-smalti_core::stream!(ForConsumers = u64, "numbers", consumer require_ticket Passes);
-smalti_core::stream!(ForProducers = u64, "numbers", producer require_ticket Passes);
+smalti_core::stream!(Both = u64, "numbers", require_ticket: Passes);
+smalti_core::stream!(consumer OnlyConsuming = u64, "numbers", require_ticket: Passes;);
+smalti_core::stream!(ForConsumers = u64, "numbers", consumer require_ticket: Passes);
+smalti_core::stream!(ForProducers = u64, "numbers", producer require_ticket: Passes);
 smalti_core::stream!(Open = u64, "numbers";);
 
-function!(Guarded = fn(u64) -> u64, "work", require_ticket Passes);
-function!(Retried = fn(u64) -> u64, "work", require_ticket Passes, idempotent;);
-function!(ForCallers = fn(u64) -> u64, "work", caller require_ticket Passes);
-function!(ForHandlers = fn(u64) -> u64, "work", handler require_ticket Passes);
+function!(Guarded = fn(u64) -> u64, "work", require_ticket: Passes);
+function!(Retried = fn(u64) -> u64, "work", require_ticket: Passes, idempotent;);
+function!(ForCallers = fn(u64) -> u64, "work", caller require_ticket: Passes);
+function!(ForHandlers = fn(u64) -> u64, "work", handler require_ticket: Passes);
 function!(Unguarded = fn(u64) -> u64, "work");
 
 const fn secs(seconds: u64) -> Duration {

@@ -169,7 +169,10 @@ type Said = Writer<Map<String, u32>>;
 
 async fn open(network: &Network) -> Result<Said, smalti_core::collections::OpenError> {
     let config = CollectionConfig::default().require_ticket(Passes);
-    Map::writer_with_config(network, SAID, config).await
+    Map::builder(network, SAID)
+        .with_config(config)
+        .writer()
+        .await
 }
 
 /// The clocks of the members differ, so that for some the tickets of others expire before they are renewed, and for some they do not.

@@ -117,7 +117,9 @@ fn a_message_that_is_taken_for_delivered() {
 
 /// Writes down what is sold, and then says so to those who have a copy of their own.
 async fn sells(network: Network) -> AppResult {
-    let stock = Map::<u32, bool>::online_writer(&network, ID).await?;
+    let stock = Map::<u32, bool>::builder(&network, ID)
+        .online_writer()
+        .await?;
     let mut sold = network.streams().producer::<Payment>().build()?;
     for item in 0..15 {
         if takes_place(format_args!("sell {item}")) {
@@ -131,7 +133,9 @@ async fn sells(network: Network) -> AppResult {
 
 /// Looks into its own copy, which may be older than what it was told.
 async fn delivers(network: Network) -> AppResult {
-    let stock = Map::<u32, bool>::online_writer(&network, ID).await?;
+    let stock = Map::<u32, bool>::builder(&network, ID)
+        .online_writer()
+        .await?;
     let mut sold = network.streams().consumer::<Payment>().build()?;
     while let Some(Payment(item)) = sold.recv().await {
         assert!(stock.contains_key(&item), "what was sold is unknown");

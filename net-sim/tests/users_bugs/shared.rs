@@ -27,7 +27,9 @@ fn three<F: Future<Output = AppResult> + 'static>(
 
 /// Reads a balance, adds to it, and writes it back, while others do so too.
 async fn pays_in(network: Network, name: &str) -> AppResult {
-    let accounts = Map::<String, u64>::online_writer(&network, ID).await?;
+    let accounts = Map::<String, u64>::builder(&network, ID)
+        .online_writer()
+        .await?;
     let mut paid = 0;
     for coin in 0..20 {
         if takes_place(format_args!("pay in coin {coin}")) {
@@ -57,7 +59,9 @@ fn a_lost_update() {
 
 /// Takes money from one account and then gives it to the other, as two writes.
 async fn transfers(network: Network) -> AppResult {
-    let accounts = Map::<u32, i64>::online_writer(&network, ID).await?;
+    let accounts = Map::<u32, i64>::builder(&network, ID)
+        .online_writer()
+        .await?;
     // After a crash it goes on with what others have kept.
     for transfer in 0..8 {
         if takes_place(format_args!("transfer {transfer}")) {
@@ -73,7 +77,9 @@ async fn transfers(network: Network) -> AppResult {
 }
 
 async fn audits(network: Network) -> AppResult {
-    let accounts = Map::<u32, i64>::online_writer(&network, ID).await?;
+    let accounts = Map::<u32, i64>::builder(&network, ID)
+        .online_writer()
+        .await?;
     while accounts.get(&2).is_none() {
         accounts.when().updated().await;
     }
@@ -98,7 +104,9 @@ fn a_transfer_in_two_steps() {
 
 /// Counts its orders in memory, so that a restart begins with the first number again.
 async fn numbers_orders(network: Network, name: &'static str) -> AppResult {
-    let orders = Map::<(String, u64), bool>::online_writer(&network, ID).await?;
+    let orders = Map::<(String, u64), bool>::builder(&network, ID)
+        .online_writer()
+        .await?;
     for number in 0..20 {
         if takes_place(format_args!("order {number}")) {
             let before = orders.insert((name.to_owned(), number), true).await?.output;
@@ -118,7 +126,9 @@ fn numbers_that_are_only_in_memory() {
 
 /// Looks whether somebody has a job, and then takes it.
 async fn works(network: Network, name: &'static str) -> AppResult {
-    let jobs = Map::<u32, String>::online_writer(&network, ID).await?;
+    let jobs = Map::<u32, String>::builder(&network, ID)
+        .online_writer()
+        .await?;
     for job in 0..20 {
         if takes_place(format_args!("look at job {job}")) && !jobs.contains_key(&job) {
             let other = jobs.insert(job, name.to_owned()).await?.output;
@@ -136,8 +146,12 @@ fn a_job_that_two_take() {
 
 /// Takes jobs from the queue, and has them in its own hands alone until they are done.
 async fn takes_jobs(network: Network) -> AppResult {
-    let queue = SharedVec::<u32>::online_writer(&network, ID).await?;
-    let done = Set::<u32>::online_writer(&network, unique_id!("done")).await?;
+    let queue = SharedVec::<u32>::builder(&network, ID)
+        .online_writer()
+        .await?;
+    let done = Set::<u32>::builder(&network, unique_id!("done"))
+        .online_writer()
+        .await?;
     loop {
         if let Some(job) = queue.pop_front().await?.output {
             sleep(5 * PAUSE).await;
@@ -148,8 +162,12 @@ async fn takes_jobs(network: Network) -> AppResult {
 }
 
 async fn gives_jobs(network: Network) -> AppResult {
-    let queue = SharedVec::<u32>::online_writer(&network, ID).await?;
-    let done = Set::<u32>::online_writer(&network, unique_id!("done")).await?;
+    let queue = SharedVec::<u32>::builder(&network, ID)
+        .online_writer()
+        .await?;
+    let done = Set::<u32>::builder(&network, unique_id!("done"))
+        .online_writer()
+        .await?;
     let mut given = 0;
     for job in 0..8 {
         if takes_place(format_args!("give job {job}")) {
@@ -172,8 +190,12 @@ fn a_job_that_is_lost_with_its_worker() {
         Simulation::new(seed)
             .host("boss", gives_jobs)
             .service("keeper", |network| async move {
-                let _queue = SharedVec::<u32>::online_writer(&network, ID).await?;
-                let _done = Set::<u32>::online_writer(&network, unique_id!("done")).await?;
+                let _queue = SharedVec::<u32>::builder(&network, ID)
+                    .online_writer()
+                    .await?;
+                let _done = Set::<u32>::builder(&network, unique_id!("done"))
+                    .online_writer()
+                    .await?;
                 std::future::pending().await
             })
             .service("worker", takes_jobs)
@@ -183,7 +205,9 @@ fn a_job_that_is_lost_with_its_worker() {
 
 /// Locks the others out while it works, also where it crashes meanwhile.
 async fn locks(network: Network, name: &'static str) -> AppResult {
-    let locks = Map::<u32, String>::online_writer(&network, ID).await?;
+    let locks = Map::<u32, String>::builder(&network, ID)
+        .online_writer()
+        .await?;
     for step in 0..5 {
         if takes_place(format_args!("step {step}")) {
             let mine = || Some(name.to_owned());

@@ -154,28 +154,25 @@ impl Contents for List {
     }
 
     fn follow(contents: &mut Self::Plain, change: VecChange<u64>) -> Result<Moved, String> {
-        let place = |place: u64| usize::try_from(place).unwrap_or(usize::MAX);
         match change {
-            VecChange::Inserted(at, item) if place(at) <= contents.len() => {
-                contents.insert(place(at), item);
+            VecChange::Inserted(at, item) if at <= contents.len() => {
+                contents.insert(at, item);
                 Ok(Moved::Came(item))
             }
-            VecChange::Removed(at) if place(at) < contents.len() => {
-                let (at, last) = (place(at), contents.len() - 1);
+            VecChange::Removed(at) if at < contents.len() => {
+                let last = contents.len() - 1;
                 Ok(Moved::Went {
                     item: contents.remove(at),
                     is_first: at == 0,
                     is_last: at == last,
                 })
             }
-            VecChange::Swapped(a, b)
-                if a != b && place(a) < contents.len() && place(b) < contents.len() =>
-            {
-                contents.swap(place(a), place(b));
-                Ok(Moved::Swapped([a, b]))
+            VecChange::Swapped(a, b) if a != b && a < contents.len() && b < contents.len() => {
+                contents.swap(a, b);
+                Ok(Moved::Swapped([a as u64, b as u64]))
             }
-            VecChange::Truncated(len) if place(len) < contents.len() => {
-                Ok(Moved::Swept(contents.split_off(place(len))))
+            VecChange::Truncated(len) if len < contents.len() => {
+                Ok(Moved::Swept(contents.split_off(len)))
             }
             other => Err(format!(
                 "{other:?} of {} items is no change",

@@ -86,14 +86,20 @@ macro_rules! named {
             network: &Network,
             config: CollectionConfig,
         ) -> Result<Writer<Self>, OpenError> {
-            Self::writer_with_config(network, $name, config).await
+            Self::builder(network, $name)
+                .with_config(config)
+                .writer()
+                .await
         }
 
         async fn open_reader(
             network: &Network,
             config: CollectionConfig,
         ) -> Result<Reader<Self>, OpenError> {
-            Self::reader_with_config(network, $name, config).await
+            Self::builder(network, $name)
+                .with_config(config)
+                .reader()
+                .await
         }
     };
 }
@@ -423,7 +429,7 @@ impl Kind for List {
                 1 => {
                     let place = handle.sweeping(true);
                     let left = len.saturating_sub(1 + below(rng, SWEPT));
-                    let result = writer.truncate(left).await;
+                    let result = writer.truncate(left as usize).await;
                     handle.swept(place, &result)
                 }
                 2 | 3 => {
@@ -438,7 +444,7 @@ impl Kind for List {
                 }
                 _ => {
                     let place = handle.taking(End::Any);
-                    let result = writer.remove(below(rng, len + 1)).await;
+                    let result = writer.remove(below(rng, len + 1) as usize).await;
                     handle.taken(place, &result, |item| Some(*item))
                 }
             };
@@ -446,7 +452,7 @@ impl Kind for List {
         if handle.world().setting().swaps && chance(rng, 200_000) {
             let places = [(); 2].map(|()| below(rng, len + 1));
             let place = handle.swapping(places);
-            let result = writer.swap(places[0], places[1]).await;
+            let result = writer.swap(places[0] as usize, places[1] as usize).await;
             return handle.swapped(place, &result);
         }
         match below(rng, 5) {
@@ -457,7 +463,7 @@ impl Kind for List {
             }
             1 => {
                 let item = handle.putting(false);
-                let result = writer.insert(below(rng, len + 2), item).await;
+                let result = writer.insert(below(rng, len + 2) as usize, item).await;
                 handle.put(&[item], &result)
             }
             2 => {

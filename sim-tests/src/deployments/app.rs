@@ -119,7 +119,12 @@ pub(super) async fn run(
             config = config.join_only();
         }
         let id = StoreId::from(group_name(group).as_str());
-        maps.push(Map::writer_with_config(&network, id, config).await?);
+        maps.push(
+            Map::builder(&network, id)
+                .with_config(config)
+                .writer()
+                .await?,
+        );
     }
     replica.set_ready(true);
 

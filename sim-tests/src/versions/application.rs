@@ -169,7 +169,10 @@ async fn keep<V: Version>(
         .with_consensus_config(config)
         .with_command_timeout(COMMAND_TIMEOUT);
     let id = "notes of the versions";
-    let map = Map::<u32, V::Note>::online_writer_with_config(network, id, config).await?;
+    let map = Map::<u32, V::Note>::builder(network, id)
+        .with_config(config)
+        .online_writer()
+        .await?;
     let next = |note: &V::Note| V::number(note) + 1;
     let mut number = map.get(&writer).as_ref().map_or(0, next);
     loop {

@@ -32,7 +32,12 @@ async fn app(network: Network, replica: Replica, starts: Starts) -> AppResult {
     for number in 0..10 {
         let id = StoreId::from(format!("map {number}").as_str());
         let config = CollectionConfig::default().with_storage(Storage::Durable);
-        maps.push(Map::<u8, u8>::online_writer_with_config(&network, id, config).await?);
+        maps.push(
+            Map::<u8, u8>::builder(&network, id)
+                .with_config(config)
+                .online_writer()
+                .await?,
+        );
     }
     let has_collections = now();
     let _leases: Leases<String> = Leases::open(&network, "leader").await?;

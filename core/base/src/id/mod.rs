@@ -326,6 +326,26 @@ impl<K> From<Digest> for Id<K> {
 
 crate::text_and_serde!(impl [K] for Id<K>, "id");
 
+/// Converts a constant string or a constant [`Id`] to an id. Declaration macros use this type
+/// because `Into` is not available in constants.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct ConstId<T>(pub T);
+
+impl ConstId<&'static str> {
+    #[must_use]
+    pub const fn get<K: Kind>(self) -> Id<K> {
+        Id::of_literal(self.0)
+    }
+}
+
+impl<K> ConstId<Id<K>> {
+    #[must_use]
+    pub const fn get(self) -> Id<K> {
+        self.0
+    }
+}
+
 /// The [`Id`] of a name, computed at compile time; its kind follows from where it is used.
 ///
 /// ```

@@ -72,13 +72,13 @@ pub enum SetChange<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VecChange<T> {
     /// The item is at this place now; those from there on have moved up.
-    Inserted(u64, T),
+    Inserted(usize, T),
     /// The item at this place is gone; those behind it have moved down.
-    Removed(u64),
+    Removed(usize),
     /// The items at these places were exchanged.
-    Swapped(u64, u64),
+    Swapped(usize, usize),
     /// So many are left, the first.
-    Truncated(u64),
+    Truncated(usize),
 }
 
 /// A change of a `PriorityQueue`.

@@ -69,7 +69,7 @@ impl Vec {
     fn extend(&mut self, items: impl IntoIterator<Item = AnyValue>, changes: &mut Changes) -> u64 {
         let first = self.len() as u64;
         for item in items {
-            let place = self.len() as u64;
+            let place = self.len();
             changes.push(|| AnyChange::Vec(VecChange::Inserted(place, item.clone())));
             self.items.push_back(item);
         }
@@ -82,7 +82,7 @@ impl Vec {
         if len < before {
             // It fits: it is below a length.
             self.items.truncate(len as usize);
-            changes.push(|| AnyChange::Vec(VecChange::Truncated(len)));
+            changes.push(|| AnyChange::Vec(VecChange::Truncated(len as usize)));
         }
         before.saturating_sub(len)
     }
@@ -184,7 +184,7 @@ impl Kind for Vec {
             VecOperation::PopBack => {
                 let popped = self.items.pop_back();
                 if popped.is_some() {
-                    changes.push(removed(len as u64 - 1));
+                    changes.push(removed(len - 1));
                 }
                 caller.reply(&popped)
             }
@@ -197,19 +197,19 @@ impl Kind for Vec {
             }
             VecOperation::Insert(index, item) => {
                 let place = self.place(index, len.saturating_add(1))?;
-                changes.push(|| AnyChange::Vec(VecChange::Inserted(index, item.clone())));
+                changes.push(|| AnyChange::Vec(VecChange::Inserted(place, item.clone())));
                 self.items.insert(place, item);
                 caller.reply(&())
             }
             VecOperation::Remove(index) => {
                 let place = self.place(index, len)?;
-                changes.push(removed(index));
+                changes.push(removed(place));
                 caller.reply(&self.items.remove(place))
             }
             VecOperation::Swap(a, b) => {
                 let (place_a, place_b) = (self.place(a, len)?, self.place(b, len)?);
                 if place_a != place_b {
-                    changes.push(|| AnyChange::Vec(VecChange::Swapped(a, b)));
+                    changes.push(|| AnyChange::Vec(VecChange::Swapped(place_a, place_b)));
                     self.items.swap(place_a, place_b);
                 }
                 caller.reply(&())

@@ -1,24 +1,31 @@
 //! How bonds are kept.
 
+use serde::Deserialize;
 use smalti_base::backoff::Backoff;
 use smalti_base::time::Duration;
 
 /// How a node keeps its bonds. Nodes need not agree on it, as long as nobody takes the others' usual silence
 /// between two heartbeats for their end.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Time between two pings on a link. A node that is not heard for 2.5 times as long, or for 2.5 times the longest silence of the last minute or
     /// two, is taken for gone by its groups, which then look for another leader. Default: 250 ms.
+    #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
     /// Each interval is longer by a random part of this. Default: 20 ms.
+    #[serde(with = "humantime_serde")]
     pub heartbeat_jitter: Duration,
     /// A peer that was silent for so many intervals, or has taken nothing for as long, loses its link. Default: 20.
     pub max_missed_heartbeats: u32,
     /// Time that a peer has to answer an offer, and that a link without use is kept. Default: 5 s.
+    #[serde(with = "humantime_serde")]
     pub handshake_timeout: Duration,
     /// Messages that need not hurry wait so long for others to share a frame with. Default: 50 ms.
+    #[serde(with = "humantime_serde")]
     pub gather: Duration,
     /// The node of the greater id dials so much later, so that both rarely dial at once. Default: 200 ms.
+    #[serde(with = "humantime_serde")]
     pub second_dial_delay: Duration,
     /// Time before a peer that could not be reached, or whose link was lost, is dialled again. Default: 100 ms to
     /// 5 s, jitter 0.5.
@@ -28,6 +35,7 @@ pub struct Config {
     pub offer_again: Backoff,
     /// The rule that this node breaks.
     #[cfg(feature = "testing")]
+    #[serde(skip)]
     pub mutant: Option<smalti_base::Mutant>,
 }
 
@@ -72,6 +80,17 @@ pub enum ConfigError {
 }
 
 impl Config {
+    crate::setters::setters! {
+        with_heartbeat_interval(heartbeat_interval: Duration);
+        with_heartbeat_jitter(heartbeat_jitter: Duration);
+        with_max_missed_heartbeats(max_missed_heartbeats: u32);
+        with_handshake_timeout(handshake_timeout: Duration);
+        with_gather(gather: Duration);
+        with_second_dial_delay(second_dial_delay: Duration);
+        with_redial(redial: Backoff);
+        with_offer_again(offer_again: Backoff);
+    }
+
     /// Checks that the values make sense together.
     ///
     /// # Errors

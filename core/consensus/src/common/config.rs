@@ -40,48 +40,60 @@ pub enum LeadershipPreference {
     Observer,
 }
 
-/// The settings of one member. Others may have other ones, but for [`storage`](Self::storage).
+/// The consensus settings of one member of a group. Members may use different settings.
 ///
 /// ```
 /// use smalti_consensus::Config;
 ///
-/// let config = Config { max_voters: 3, ..Config::default() };
+/// let config = Config::default().with_max_voters(3);
 /// assert!(config.validate().is_ok());
-/// let config = Config { max_voters: 0, ..config };
+/// let config = config.with_max_voters(0);
 /// assert!(config.validate().is_err());
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Time between two heartbeats of the leader. Default: 500 ms.
+    #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
     /// Each interval is longer by a random part of this. Default: 150 ms.
+    #[serde(with = "humantime_serde")]
     pub heartbeat_jitter: Duration,
     /// A voter that was silent for so many heartbeat intervals, and for two election timeouts at least, may
     /// be demoted. Default: 10.
     pub max_missed_heartbeats: u32,
     /// The shortest time without a sign of a leader after which a voter stands for election. Default: 2 s.
+    #[serde(with = "humantime_serde")]
     pub election_timeout: Duration,
     /// The timeout is longer by a random part of this. Default: 500 ms.
+    #[serde(with = "humantime_serde")]
     pub election_timeout_jitter: Duration,
     /// Time after which what was sent to the leader and not answered is sent again. Default: 2 s.
+    #[serde(with = "humantime_serde")]
     pub forward_timeout: Duration,
     /// Time after which a strong read that no majority has confirmed fails. Default: 2 s.
+    #[serde(with = "humantime_serde")]
     pub query_timeout: Duration,
     /// The most entries that are asked of one member at a time while this one catches up; an answer of 256 KiB may
-    /// bring fewer. At most 65,536. Default: 2,000.
+    /// bring fewer. Values above 65,536 are treated as 65,536. Default: 2,000.
     pub fetch_batch_size: u32,
     /// Entries that were asked for and have not come after so long are asked of another member, if there is one.
     /// Default: 5 s.
+    #[serde(with = "humantime_serde")]
     pub fetch_timeout: Duration,
     /// The same for a part of a snapshot, or for what says of which parts it consists. Default: 15 s.
+    #[serde(with = "humantime_serde")]
     pub snapshot_request_timeout: Duration,
     /// A snapshot that a newer one has replaced, and the log above it, are kept for who fetches it until nothing of it
     /// was asked for during this time. A member that takes longer to restore it is waited for four times as long the next time.
     /// Default: 10 s.
+    #[serde(with = "humantime_serde")]
     pub snapshot_ttl: Duration,
     /// The most voters that a group makes of its members. Default: 5.
     pub max_voters: u32,
-    /// Whether promises are durable. Default: volatile.
+    /// The storage class, which the group builder derives from its storage.
+    #[doc(hidden)]
+    #[serde(skip)]
     pub storage: StorageClass,
     /// A snapshot is taken each time so many entries have been committed. Default: 16,384.
     pub snapshot_interval: u64,
@@ -98,6 +110,7 @@ pub struct Config {
     /// A group that has lost its quorum, because too many of its voters are silent, goes on without them after so long, at
     /// the price of what only they have, and of a fork where they live. `None`: it waits for them, or for an operator.
     /// Where it is proved that they are gone it goes on at once. Default: `None`.
+    #[serde(with = "humantime_serde")]
     pub recover_after: Option<Duration>,
     /// The rule that this member breaks.
     #[cfg(feature = "testing")]
@@ -137,6 +150,32 @@ impl Default for Config {
 const HEARTBEATS_MISSED: u32 = 4;
 
 impl Config {
+    crate::setters::setters! {
+        with_heartbeat_interval(heartbeat_interval: Duration);
+        with_heartbeat_jitter(heartbeat_jitter: Duration);
+        with_max_missed_heartbeats(max_missed_heartbeats: u32);
+        with_election_timeout(election_timeout: Duration);
+        with_election_timeout_jitter(election_timeout_jitter: Duration);
+        with_forward_timeout(forward_timeout: Duration);
+        with_query_timeout(query_timeout: Duration);
+        with_fetch_batch_size(fetch_batch_size: u32);
+        with_fetch_timeout(fetch_timeout: Duration);
+        with_snapshot_request_timeout(snapshot_request_timeout: Duration);
+        with_snapshot_ttl(snapshot_ttl: Duration);
+        with_max_voters(max_voters: u32);
+        with_snapshot_interval(snapshot_interval: u64);
+        with_snapshot_bytes(snapshot_bytes: u64);
+        with_log_window(log_window: u64);
+        with_sessions_max(sessions_max: u32);
+        with_session_bytes_max(session_bytes_max: u32);
+        with_recover_after(recover_after: Duration);
+    }
+
+    /// Returns the number of entries to request at a time.
+    pub(crate) fn fetch_batch(&self) -> u64 {
+        self.fetch_batch_size.min(FETCH_BATCH_MAX).into()
+    }
+
     /// So long followers of a member with this configuration wait for its heartbeats at least: for four of them, and for two of the
     /// longest intervals.
     pub(crate) fn patience(&self) -> Duration {
@@ -199,9 +238,6 @@ impl Config {
         if let Some((what, _)) = counts.into_iter().find(|(_, count)| *count == 0) {
             return Err(ConfigError::Zero { what });
         }
-        if self.fetch_batch_size > FETCH_BATCH_MAX {
-            return Err(ConfigError::FetchBatch(self.fetch_batch_size));
-        }
         Ok(())
     }
 }
@@ -235,9 +271,6 @@ pub enum ConfigError {
     /// Too few or too many voters.
     #[error("max_voters is {0}; it must be from 1 to {VOTERS_MAX}")]
     Voters(u32),
-    /// Too many entries at a time.
-    #[error("fetch_batch_size is {0}; it must be from 1 to {FETCH_BATCH_MAX}")]
-    FetchBatch(u32),
 }
 
 #[cfg(test)]
@@ -281,10 +314,7 @@ mod tests {
         assert!(matches!(batch(0).validate(), Err(ConfigError::Zero { .. })));
         assert_eq!(batch(1).validate(), Ok(()));
         assert_eq!(batch(FETCH_BATCH_MAX).validate(), Ok(()));
-        let too_many = FETCH_BATCH_MAX + 1;
-        assert_eq!(
-            batch(too_many).validate(),
-            Err(ConfigError::FetchBatch(too_many))
-        );
+        assert_eq!(batch(u32::MAX).validate(), Ok(()));
+        assert_eq!(batch(u32::MAX).fetch_batch(), 65_536);
     }
 }

@@ -204,6 +204,13 @@ pub struct Version {
     pub index: Index,
 }
 
+/// Formats the version as `generation/index`.
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.generation, self.index)
+    }
+}
+
 /// The contents of the genesis entry, which is the first entry of a generation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Genesis {

@@ -5,29 +5,40 @@ use std::fmt;
 use argon2::{Algorithm, Argon2, Params, Version};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
-use smalti_base::id::{Digest, GroupId, PeerId, SecretKey, Signature, hex};
+use smalti_base::id::{Digest, GroupId, PeerId, SecretKey, Signature, UniqueId, hex};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::WriteVerifier;
 
-/// What the members of a group share and nobody else knows: 32 bytes. Erased from memory when dropped, never
-/// shown by `Debug`, never sent.
+/// The key that identifies a group and authorizes its members.
 ///
-/// Three ways to one:
+/// | Constructor | Who can join | Cost |
+/// | --- | --- | --- |
+/// | [`named`](Self::named) | every node of the network | one hash |
+/// | [`from_secret`](Self::from_secret) with 64 hexadecimal digits | nodes with the secret | none |
+/// | [`from_secret`](Self::from_secret) with a passphrase | nodes with the secret | Argon2id |
+/// | `random`, [`from_bytes`](Self::from_bytes) | nodes with the key | none |
 ///
-/// - [`from_rng`](Self::from_rng), [`from_bytes`](Self::from_bytes): 32 random bytes. Nobody guesses them, so
-///   nothing is stretched. Prefer these where a machine keeps the key.
-/// - [`new`](Self::new) with 64 hexadecimal digits: the same, written down.
-/// - [`new`](Self::new) with any other text: a secret that a person has chosen, stretched by Argon2id.
+/// The key is never sent, is erased from memory when it is dropped, and is not shown by `Debug`.
+/// `Display` shows the name of a named key, and otherwise a prefix of the public group id.
 ///
-/// The id of a group follows from its key and is public, so whoever sees it can test guesses at the key without
-/// asking anybody. Stretching makes each guess at a text cost what it costs a member, once:
-/// [`STRETCH_KIB`](Self::STRETCH_KIB) of memory for [`STRETCH_PASSES`](Self::STRETCH_PASSES) passes, the second
-/// recommendation of RFC 9106, section 4. All members must come to the same key and know nothing in common but
-/// the text, so the salt is a constant: a table of guesses serves against every group whose secret is in it. A
-/// text that is in anybody's list of passwords is no secret.
+/// # Examples
+/// ```
+/// # use smalti_consensus::keys::GroupKey;
+/// let public = GroupKey::named("sequencer");
+/// assert_eq!(public.to_string(), "sequencer");
+///
+/// // The output of `smalti secret`, usually read from a file or the environment.
+/// let secret = "7f83b1657ff1fc53b92dc18148a1d65dfc2d4b1fa3d677284addd200126d9069";
+/// let private = GroupKey::from_secret(secret);
+/// assert!(!secret.contains(&private.to_string()));
+/// ```
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
-pub struct GroupKey([u8; 32]);
+pub struct GroupKey {
+    bytes: [u8; 32],
+    #[zeroize(skip)]
+    name: Option<&'static str>,
+}
 
 impl GroupKey {
     /// Memory that stretching a text takes, in KiB.
@@ -37,42 +48,73 @@ impl GroupKey {
     /// Lanes of that memory.
     pub const STRETCH_LANES: u32 = 4;
 
-    /// The key of a text: the bytes that 64 hexadecimal digits stand for, or any other text, stretched.
+    /// Creates a key from a public name. Every node of the network can join the group.
     ///
-    /// Stretching takes 0.1 to 0.2 s of CPU and 64 MiB of memory: do it once for each key, away from threads
-    /// that must not wait.
+    /// **The name is not a secret.** It is the group's default name in logs, metrics and
+    /// inspections. Joining fails if the name is empty.
+    ///
+    /// The name must be a constant, so a secret that was read at run time is not accepted. For a
+    /// public name that is computed at run time, use `GroupKey::from(UniqueId::from(name))`.
+    ///
+    /// ```compile_fail,E0597
+    /// # use smalti_consensus::keys::GroupKey;
+    /// let secret = std::env::var("GROUP_SECRET").unwrap();
+    /// let key = GroupKey::named(&secret);
+    /// ```
     #[must_use]
-    pub fn new(text: &str) -> Self {
-        let mut key = Self([0; 32]);
-        of_text(text, b"smalti group key 1", &mut key.0);
+    pub fn named(name: &'static str) -> Self {
+        UniqueId::from(name).into()
+    }
+
+    /// Creates a key from a secret, as `smalti group --group-secret` does.
+    ///
+    /// A secret of 64 hexadecimal digits, as printed by `smalti secret`, is used directly. Any
+    /// other string is a passphrase and is hashed with Argon2id, which blocks the thread for 0.1 to
+    /// 0.2 s (seconds in an unoptimized build) and uses 64 MiB. Derive such a key once and clone
+    /// it.
+    ///
+    /// The group id is public and the salt is constant, so a weak passphrase can be guessed
+    /// offline. A trailing line ending is ignored. Joining fails if the secret is empty or only
+    /// whitespace.
+    #[must_use]
+    pub fn from_secret(secret: &str) -> Self {
+        let mut key = Self::from_bytes([0; 32]);
+        of_text(secret, b"smalti group key 1", &mut key.bytes);
         key
+    }
+
+    /// Returns the name of a [named](Self::named) key, or `None` for a secret key and for a name of
+    /// more than 100 bytes.
+    #[must_use]
+    pub const fn name(&self) -> Option<&'static str> {
+        self.name
     }
 
     /// Returns whether the key was created from an empty string or is all zeros. Joining a group
     /// with such a key fails.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0 == [0; 32]
+        self.bytes == [0; 32]
     }
 
     /// The key with these bytes, which must be random: they are not stretched.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(bytes)
+        Self { bytes, name: None }
     }
 
     /// A key drawn from `rng`, which must be seeded by a secret.
     #[must_use]
     pub fn from_rng(rng: &mut impl Rng) -> Self {
-        let mut key = Self([0; 32]);
-        rng.fill_bytes(&mut key.0);
+        let mut key = Self::from_bytes([0; 32]);
+        rng.fill_bytes(&mut key.bytes);
         key
     }
 
     /// The bytes of the key, to be handed to other members. Anybody who has them is a member: keep them secret.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
-        &self.0
+        &self.bytes
     }
 
     /// The id of the group of those who know the key: of all of them, or, where `writers` is given, of the one to which only those
@@ -99,7 +141,7 @@ impl GroupKey {
 
     /// A value for `purpose` that tells nothing of the key, nor of the value for any other purpose.
     pub(crate) fn derive(&self, purpose: &str) -> Zeroizing<[u8; 32]> {
-        Zeroizing::new(blake3::derive_key(purpose, &self.0))
+        Zeroizing::new(blake3::derive_key(purpose, &self.bytes))
     }
 }
 
@@ -134,8 +176,35 @@ impl fmt::Debug for GroupKey {
     }
 }
 
-/// Fills `key` with the bytes that 64 hexadecimal digits stand for, or with any other text, stretched as
-/// [`GroupKey::new`] says. What keys are for tells by the `salt`, so that one text gives keys that have nothing in common.
+impl fmt::Display for GroupKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name {
+            Some(name) => f.pad(name),
+            None => f.pad(&self.group_id(None).short()),
+        }
+    }
+}
+
+/// Creates a [named](GroupKey::named) key. The id and its name are public.
+impl From<UniqueId> for GroupKey {
+    fn from(id: UniqueId) -> Self {
+        Self {
+            bytes: of_name(id, "smalti 1 named group key"),
+            name: id.name(),
+        }
+    }
+}
+
+/// Derives the bytes of a named key. An empty name results in the empty key, which is rejected.
+pub(super) fn of_name(name: UniqueId, purpose: &str) -> [u8; 32] {
+    if name == UniqueId::from("") {
+        return [0; 32];
+    }
+    blake3::derive_key(purpose, name.as_bytes())
+}
+
+/// Derives `key` from `text` as [`GroupKey::from_secret`] describes. Each kind of key has its own
+/// `salt`, so that the same passphrase results in unrelated keys.
 pub(super) fn of_text(text: &str, salt: &[u8], key: &mut [u8; 32]) {
     // The CLI also removes the line ending of a secret file, and both must derive the same key.
     let text = text.trim_end_matches(['\r', '\n']);
@@ -171,24 +240,47 @@ mod tests {
 
     #[test]
     fn every_member_comes_to_the_same_key() {
-        let key = GroupKey::new("correct horse battery staple");
+        let key = GroupKey::from_secret("correct horse battery staple");
         // A change of the derivation parts members of one secret.
         assert_eq!(
             Digest::from_bytes(*key.as_bytes()).to_string(),
             "bdf6323f5dabd7a88720848df15e68844b8f3dddbc309b7a01492b1119f5eaf7"
         );
-        assert_ne!(key.as_bytes(), GroupKey::new("correct horse").as_bytes());
+        assert_ne!(
+            key.as_bytes(),
+            GroupKey::from_secret("correct horse").as_bytes()
+        );
     }
 
     #[test]
     fn the_digits_of_a_key_are_the_key() {
         let key = GroupKey::from_rng(&mut ChaCha8Rng::seed_from_u64(1));
         let text = Digest::from_bytes(*key.as_bytes()).to_string();
-        assert_eq!(GroupKey::new(&text).as_bytes(), key.as_bytes());
+        assert_eq!(GroupKey::from_secret(&text).as_bytes(), key.as_bytes());
         assert_eq!(
             GroupKey::from_bytes(*key.as_bytes()).as_bytes(),
             key.as_bytes()
         );
+    }
+
+    #[test]
+    fn a_named_key_depends_only_on_its_name() {
+        let key = GroupKey::named("orders");
+        let at_run_time = GroupKey::from(UniqueId::from("orders".to_owned()));
+        assert_eq!(key.as_bytes(), at_run_time.as_bytes());
+        assert_ne!(key.as_bytes(), GroupKey::named("prices").as_bytes());
+        assert_ne!(
+            key.as_bytes(),
+            crate::keys::WriteKey::named("orders").as_bytes()
+        );
+        assert!(!key.is_empty() && GroupKey::named("").is_empty());
+    }
+
+    #[test]
+    fn display_shows_only_public_values() {
+        assert_eq!(GroupKey::named("orders").to_string(), "orders");
+        let key = GroupKey::from_secret(&"01".repeat(32));
+        assert_eq!(key.to_string(), "73222b680a");
     }
 
     #[test]

@@ -3,10 +3,10 @@
 use std::fmt;
 
 use rand::Rng;
-use smalti_base::id::{Digest, InvalidSignature, PeerId, SecretKey, Signature};
+use smalti_base::id::{Digest, InvalidSignature, PeerId, SecretKey, Signature, UniqueId};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::key::of_text;
+use super::key::{of_name, of_text};
 
 /// What those share who may write to a group, and its other members do not know: 32 bytes. Erased from memory when
 /// dropped, never shown by `Debug`, never sent.
@@ -14,13 +14,14 @@ use super::key::of_text;
 /// A writer proves to know it by a signature. Members check that by the [`WriteVerifier`], with which nobody can
 /// pose as a writer; all of them are given the same, so it is public within the group.
 ///
-/// Made in the three ways of a [`GroupKey`](super::GroupKey), and a text that a person has chosen is stretched in the same way:
-/// the verifier lets whoever has it test guesses. It must be another secret than the group's key, which readers know.
+/// The verifier allows offline guesses, so use a random secret. It must differ from the
+/// [group key](super::GroupKey), which readers know.
 ///
 /// ```
 /// # use smalti_consensus::keys::{WriteKey, WriteVerifier};
 ///
-/// let key = WriteKey::new("7f83b1657ff1fc53b92dc18148a1d65dfc2d4b1fa3d677284addd200126d9069");
+/// let secret = "7f83b1657ff1fc53b92dc18148a1d65dfc2d4b1fa3d677284addd200126d9069";
+/// let key = WriteKey::from_secret(secret);
 /// // Readers are told this, in plain text if need be.
 /// let text = key.verifier().to_string();
 /// let verifier: WriteVerifier = text.parse()?;
@@ -31,12 +32,25 @@ use super::key::of_text;
 pub struct WriteKey([u8; 32]);
 
 impl WriteKey {
-    /// The key of a text: the bytes that 64 hexadecimal digits stand for, or any other text, stretched as by
-    /// [`GroupKey::new`](super::GroupKey::new), at the same cost.
+    /// Creates a key from a public name, for tests and simulations.
+    ///
+    /// **Any node that knows or guesses the name can write.** The key only prevents a reader from
+    /// writing by accident. The name must be a constant, so a secret that was read at run time is
+    /// not accepted.
     #[must_use]
-    pub fn new(text: &str) -> Self {
+    pub fn named(name: &'static str) -> Self {
+        Self(of_name(UniqueId::from(name), "smalti 1 named write key"))
+    }
+
+    /// Creates a key from a secret, as `smalti group --write-key` does.
+    ///
+    /// A secret of 64 hexadecimal digits is used directly. Any other string is hashed with
+    /// Argon2id, with the cost and the rules of
+    /// [`GroupKey::from_secret`](super::GroupKey::from_secret).
+    #[must_use]
+    pub fn from_secret(secret: &str) -> Self {
         let mut key = Self([0; 32]);
-        of_text(text, b"smalti write key 1", &mut key.0);
+        of_text(secret, b"smalti write key 1", &mut key.0);
         key
     }
 
@@ -190,14 +204,14 @@ mod tests {
 
     #[test]
     fn every_writer_comes_to_the_same_verifier() {
-        let key = WriteKey::new("correct horse battery staple");
+        let key = WriteKey::from_secret("correct horse battery staple");
         // A change of the derivation parts members of one secret.
         assert_eq!(
             key.verifier().to_string(),
             "ed58e09cf7afc88913b18da837cf052a916adc6ab60ed5ba7d393dea090d2bb9"
         );
         let digits = smalti_base::id::hex::encode(key.as_bytes());
-        assert_eq!(WriteKey::new(&digits).verifier(), key.verifier());
+        assert_eq!(WriteKey::from_secret(&digits).verifier(), key.verifier());
         // What the key of a group is that was made of the same text: whoever knows that does not know this one.
         let of_group = "bdf6323f5dabd7a88720848df15e68844b8f3dddbc309b7a01492b1119f5eaf7";
         assert_ne!(digits, of_group);

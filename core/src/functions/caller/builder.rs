@@ -28,7 +28,7 @@ pub struct CallerBuilder<Q, R, E> {
     function: FunctionId,
     is_idempotent: bool,
     is_patient: bool,
-    timeout: Duration,
+    timeout: Option<Duration>,
     predicates: Vec<Predicate>,
     validators: Validators,
     types: PhantomData<fn(Q) -> (R, E)>,
@@ -51,7 +51,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             function,
             is_idempotent: false,
             is_patient: false,
-            timeout: TIMEOUT,
+            timeout: None,
             predicates: Vec::new(),
             validators: Validators::default(),
             types: PhantomData,
@@ -65,9 +65,10 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         self
     }
 
-    /// How long calls may take, retries included. Default: 30 s.
+    /// Sets the timeout of a call, including its retries. The default is 30 s, or 24 hours for the
+    /// jobs of a [dispatcher](Self::dispatcher).
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout = Some(timeout);
         self
     }
 
@@ -96,7 +97,8 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     }
 
     /// Tries again for as long as it takes, however many calls fail.
-    pub(in crate::functions) const fn patient(mut self) -> Self {
+    pub(in crate::functions) fn patient(mut self, default_timeout: Duration) -> Self {
+        self.timeout = self.timeout.or(Some(default_timeout));
         self.is_patient = true;
         self
     }
@@ -130,7 +132,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         };
         Caller {
             core: Arc::new(core),
-            timeout: self.timeout,
+            timeout: self.timeout.unwrap_or(TIMEOUT),
             not_after: Instant::FAR_FUTURE,
             key: None,
             types: PhantomData,

@@ -117,7 +117,7 @@ impl NetworkBuilder {
             &connections,
             &discovery,
             &endpoint,
-            self.relay_mode,
+            self.relay_mode.unwrap_or(self.config.relay_mode),
             listeners.relay,
             unreachable,
         );
@@ -169,7 +169,8 @@ impl NetworkBuilder {
             store: state.store.clone(),
             skipped,
             departure_window,
-            bonds: self.bonds,
+            bonds: self.bonds.unwrap_or(self.config.bonds),
+            consensus: self.config.consensus,
         });
         let inspected = Inspected {
             discovery: discovery.clone(),
@@ -202,12 +203,12 @@ impl NetworkBuilder {
 
     /// Validates the settings and returns the discovery configuration.
     fn validate(&self) -> Result<Config, Error> {
-        let config = self
-            .discovery
-            .clone()
-            .with_bootstrap(self.bootstrap.clone())
-            .build()?;
-        self.bonds.validate()?;
+        let config = self.discovery.clone().build()?;
+        self.bonds
+            .as_ref()
+            .unwrap_or(&self.config.bonds)
+            .validate()?;
+        self.config.consensus.validate()?;
         self.naming.validate()?;
         self.validate_secrets()?;
         match config.bootstrap.iter().find(|peer| peer.id.is_none()) {
@@ -278,8 +279,7 @@ impl NetworkBuilder {
         };
         let lacks_address =
             |peer: &BootstrapPeer| peer.addresses.is_empty() && peer.hosts.is_empty();
-        let is_nearby = self.searches_nearby
-            && config.auto_bootstrap
+        let is_nearby = config.auto_bootstrap
             && (config.bootstrap.is_empty() || config.bootstrap.iter().any(lacks_address));
         let keys = match self.uses_dht {
             true => directory_keys(self.network, secrets),

@@ -100,8 +100,7 @@ async fn join(node: Node) -> Result<Member> {
     let group = node
         .network
         .groups()
-        .with_key(GroupKey::from_bytes([42; 32]))
-        .with_name("counter")
+        .with_key(GroupKey::named("counter"))
         .with_state_machine(Counter::default())
         .join()
         .await?;

@@ -24,9 +24,11 @@ pub(crate) async fn run(nodes: &[Network], bootstrap: &PeerAddr) -> Result<()> {
     let writing = try_join_all((9..=11).map(|number| Node::start(number, bootstrap))).await?;
     let writers = writing
         .iter()
-        .map(|node| Prices::online_writer(&node.network, ID));
+        .map(|node| Prices::builder(&node.network, ID).online_writer());
     let writers = try_join_all(writers).await?;
-    let readers = nodes.iter().map(|node| Prices::online_reader(node, ID));
+    let readers = nodes
+        .iter()
+        .map(|node| Prices::builder(node, ID).online_reader());
     let readers = try_join_all(readers).await?;
     let millis = started.elapsed().as_millis();
     println!("   All 8 nodes have a replica of the map ({millis} ms).");

@@ -6,7 +6,7 @@ use clap::Args;
 use smalti::collections::CollectionConfig;
 use smalti::groups::{GroupCredentials, GroupKey, OperationError, OperationRefused, WriteKey};
 use smalti::tickets::{Jwt, Ticket, Token, VerifyingKey};
-use smalti::{GroupId, PeerId};
+use smalti::{GroupId, PeerId, UniqueId};
 
 use crate::{Failure, secret};
 
@@ -14,9 +14,9 @@ use crate::{Failure, secret};
 pub(crate) struct CredentialArguments {
     /// Set the group key, or the secret of the collection
     ///
-    /// Pass the string that the application passes to `GroupKey::new`, or the key as 64
-    /// hexadecimal digits. Other users of this machine can read the command line, so prefer the
-    /// environment variable or a file.
+    /// Pass the string that the application passes to `GroupKey::from_secret`, or the key as 64
+    /// hexadecimal digits. Omit the option if the application uses `GroupKey::named`. Other users
+    /// of this machine can read the command line, so prefer the environment variable or a file.
     #[arg(
         long,
         env = "SMALTI_GROUP_SECRET",
@@ -33,7 +33,7 @@ pub(crate) struct CredentialArguments {
 
     /// Set the write key of the group or collection
     ///
-    /// Pass the string that the application passes to `WriteKey::new`, or the key as 64
+    /// Pass the string that the application passes to `WriteKey::from_secret`, or the key as 64
     /// hexadecimal digits.
     #[arg(
         long,
@@ -51,8 +51,9 @@ pub(crate) struct CredentialArguments {
 
     /// Set the collection's name or store id [default: as reported]
     ///
-    /// The key of a collection is derived from its name. This option is required only if the
-    /// nodes cannot report the name, because the application uses a raw id or a very long name.
+    /// The key of a collection, or of a group with a named key, is derived from its name. This
+    /// option is required only if the nodes report a different name, for example because the
+    /// application uses a raw id.
     #[arg(long, env = "SMALTI_COLLECTION", value_name = "NAME")]
     collection: Option<String>,
 
@@ -134,8 +135,8 @@ impl Credentials {
         let secret = arguments.group_secret.or(arguments.group_secret_file);
         let write_key = arguments.write_key.or(arguments.write_key_file);
         Ok(Self {
-            secret: secret.as_deref().map(GroupKey::new),
-            write_key: write_key.as_deref().map(WriteKey::new),
+            secret: secret.as_deref().map(GroupKey::from_secret),
+            write_key: write_key.as_deref().map(WriteKey::from_secret),
             collection: arguments.collection,
             tickets,
             validator,
@@ -165,9 +166,12 @@ impl Credentials {
         if let Some(validator) = &self.validator {
             config = config.require_ticket(validator.clone());
         }
-        let credentials = config.credentials(self.collection.as_deref().unwrap_or(name), group);
-        match &self.secret {
-            Some(key) => credentials.with_key(key.clone()),
+        let name = self.collection.as_deref().unwrap_or(name);
+        let credentials = config.credentials(name, group);
+        // With a secret, the named key is not a candidate, because an impostor can derive it.
+        let named = Some(GroupKey::from(UniqueId::from(name))).filter(|key| key.name().is_some());
+        match self.secret.clone().or(named) {
+            Some(key) => credentials.with_key(key),
             None => credentials,
         }
     }

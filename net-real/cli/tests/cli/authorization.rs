@@ -71,17 +71,26 @@ async fn a_command_names_the_missing_key() {
     let operator = Operator::new("missing-key", &node);
     let (secret, write_key) = ("07".repeat(32), "08".repeat(32));
     std::fs::write(operator.directory.0.join("secret"), format!("{secret}\n")).unwrap();
-    let _open = Map::<u8, u8>::online_writer(&node, "open").await.unwrap();
+    let _open = Map::<u8, u8>::builder(&node, "open")
+        .online_writer()
+        .await
+        .unwrap();
     let config = CollectionConfig::default()
-        .with_secret(GroupKey::new(&secret))
-        .with_write_secret(WriteKey::new(&write_key));
-    let closed = Map::<u8, u8>::online_writer_with_config(&node, "closed", config);
+        .with_secret(GroupKey::from_secret(&secret))
+        .with_write_secret(WriteKey::from_secret(&write_key));
+    let closed = Map::<u8, u8>::builder(&node, "closed")
+        .with_config(config)
+        .online_writer();
     let _closed = closed.await.unwrap();
-    let plain = node.groups().with_key(GroupKey::new(&secret));
+    let plain = node.groups().with_key(GroupKey::from_secret(&secret));
     let plain = plain.with_name("plain").join().await.unwrap();
     plain.when().online().await;
 
+    let named = node.groups().with_key(GroupKey::named("named")).join();
+    let _named = named.await.unwrap();
+
     operator.expect("backup open 1", 0, "done").await;
+    operator.expect("backup named 3", 0, "done").await;
     let command = "backup plain 2 --group-secret-file secret";
     operator.expect(command, 0, "done").await;
     operator.expect("delete closed", 1, "--group-secret").await;
@@ -98,11 +107,14 @@ async fn a_false_leader_receives_no_backup() {
     let own = ticket(owner.local().id());
     owner.discovery().add_ticket(own).await.unwrap();
     let config = CollectionConfig::default().require_ticket(staff());
-    let real = Map::<u8, u8>::online_writer_with_config(&owner, "prices", config);
+    let real = Map::<u8, u8>::builder(&owner, "prices")
+        .with_config(config)
+        .online_writer();
     let real = real.await.unwrap();
     real.insert(1, 1).await.unwrap();
     // The impostor knows the key, has no ticket, and reports a longer log.
-    let fake = Map::<u8, u8>::online_writer(&impostor, "prices")
+    let fake = Map::<u8, u8>::builder(&impostor, "prices")
+        .online_writer()
         .await
         .unwrap();
     for value in 0..50 {
@@ -131,11 +143,16 @@ async fn a_group_with_the_same_name_receives_no_backup() {
     let node = node().build().await.unwrap();
     let operator = Operator::new("same-name", &node);
     let secret = "07".repeat(32);
-    let config = CollectionConfig::default().with_secret(GroupKey::new(&secret));
-    let real = Map::<u8, u8>::online_writer_with_config(&node, "prices", config);
+    let config = CollectionConfig::default().with_secret(GroupKey::from_secret(&secret));
+    let real = Map::<u8, u8>::builder(&node, "prices")
+        .with_config(config)
+        .online_writer();
     let real = real.await.unwrap();
     real.insert(1, 1).await.unwrap();
-    let fake = Map::<u8, u8>::online_writer(&node, "prices").await.unwrap();
+    let fake = Map::<u8, u8>::builder(&node, "prices")
+        .online_writer()
+        .await
+        .unwrap();
 
     let with_secret = |command: &str| format!("{command} prices file --group-secret {secret}");
     operator.expect(&with_secret("backup"), 0, "done").await;
@@ -159,13 +176,17 @@ async fn delete_frees_a_group_whose_creator_had_no_ticket_and_is_gone() {
     let guest = guest.with_bootstrap(member.local().addr());
     let guest = guest.build().await.unwrap();
     let config = CollectionConfig::default().with_storage(Storage::Durable);
-    let first = Map::<u8, u8>::online_writer_with_config(&guest, "prices", config.clone());
+    let first = Map::<u8, u8>::builder(&guest, "prices")
+        .with_config(config.clone())
+        .online_writer();
     let _first = first.await.unwrap();
     guest.shutdown().await;
 
     let own = ticket(member.local().id());
     member.discovery().add_ticket(own).await.unwrap();
-    let map = Map::<u8, u8>::writer_with_config(&member, "prices", config.require_ticket(staff()));
+    let map = Map::<u8, u8>::builder(&member, "prices")
+        .with_config(config.require_ticket(staff()))
+        .writer();
     let map = map.await.unwrap();
     let operator = Operator::new("departed-creator", &member);
     operator.expect("delete prices", 1, "--ticket-file").await;

@@ -196,7 +196,9 @@ async fn an_operator_creates_deletes_and_restores_a_group() {
     };
     let open = async || {
         let config = CollectionConfig::default().join_only();
-        Map::<u8, u8>::writer_with_config(&node, "stock", config)
+        Map::<u8, u8>::builder(&node, "stock")
+            .with_config(config)
+            .writer()
             .await
             .unwrap()
     };
@@ -235,7 +237,7 @@ async fn an_operator_hands_over_the_leadership_of_a_group() {
             .with_bootstrap(first)
             .build();
         let node = node.await.unwrap();
-        let prices = Map::<String, u64>::online_writer(&node, StoreId::from("prices"));
+        let prices = Map::<String, u64>::builder(&node, StoreId::from("prices")).online_writer();
         writers.push(prices.await.unwrap());
         nodes.push(node);
     }
@@ -705,7 +707,9 @@ async fn inspect_names_the_voters_that_have_shut_down() {
             .build();
         let node = node.await.unwrap();
         let config = CollectionConfig::default().with_storage(Storage::Durable);
-        let map = Map::<u8, u8>::online_writer_with_config(&node, "prices", config);
+        let map = Map::<u8, u8>::builder(&node, "prices")
+            .with_config(config)
+            .online_writer();
         maps.push(map.await.unwrap());
         nodes.push(node);
     }

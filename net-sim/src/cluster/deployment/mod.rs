@@ -39,7 +39,7 @@ use crate::NodeIndex;
 /// use smalti_sim::{AppResult, Deployment, Replica, Simulation};
 ///
 /// async fn shop(network: Network, replica: Replica) -> AppResult {
-///     let visits = Map::<String, u32>::online_writer(&network, "visits").await?;
+///     let visits = Map::<String, u32>::builder(&network, "visits").online_writer().await?;
 ///     if replica.revision() > 0 {
 ///         assert!(visits.contains_key(replica.name()), "the update lost a write");
 ///     }

@@ -109,7 +109,10 @@ async fn client(
     let config = CollectionConfig::default()
         .with_consensus_config(consensus)
         .with_storage(options.storage.into());
-    let map = Map::<u64, u64>::online_writer_with_config(network, "nemesis", config).await?;
+    let map = Map::<u64, u64>::builder(network, "nemesis")
+        .with_config(config)
+        .online_writer()
+        .await?;
     let places = Arc::new(Semaphore::new(WRITES_MAX as usize));
     let writes = tokio::spawn(write(map.clone(), places.clone(), options.first));
     while let Some(line) = requests.recv().await {

@@ -83,7 +83,7 @@ impl CatchUp {
             generation: gap.generation,
             target: gap.target,
             sources: Sources::new(leader, config),
-            pieces: Pieces::new(gap.have, config.fetch_batch_size.into()),
+            pieces: Pieces::new(gap.have, config.fetch_batch()),
             transfer: Transfer::new(gap.is_canonical),
             gained: VecDeque::new(),
             messages: VecDeque::new(),

@@ -28,11 +28,9 @@ pub(crate) fn fetch(config: &Config, log: &impl LogView, first: Index, last: Ind
     } else {
         log.commit()
     };
-    let last = last.min(commit).min(Index(
-        first
-            .0
-            .saturating_add(u64::from(config.fetch_batch_size) - 1),
-    ));
+    let last = last
+        .min(commit)
+        .min(Index(first.0.saturating_add(config.fetch_batch() - 1)));
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut next = first;

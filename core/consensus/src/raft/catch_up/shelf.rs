@@ -65,7 +65,7 @@ impl SnapshotShelf {
             pins: BTreeMap::new(),
             ttl: config.snapshot_ttl,
             patience: BTreeMap::new(),
-            window: PIECES_MAX as u64 * u64::from(config.fetch_batch_size),
+            window: PIECES_MAX as u64 * config.fetch_batch(),
         }
     }
 

@@ -65,10 +65,10 @@ impl Model for VecModel {
 
     fn follow(&mut self, change: VecChange<u16>) {
         match change {
-            VecChange::Inserted(index, item) => self.0.insert(index as usize, item),
-            VecChange::Removed(index) => drop(self.0.remove(index as usize)),
-            VecChange::Swapped(a, b) => self.0.swap(a as usize, b as usize),
-            VecChange::Truncated(len) => self.0.truncate(len as usize),
+            VecChange::Inserted(index, item) => self.0.insert(index, item),
+            VecChange::Removed(index) => drop(self.0.remove(index)),
+            VecChange::Swapped(a, b) => self.0.swap(a, b),
+            VecChange::Truncated(len) => self.0.truncate(len),
         }
     }
 

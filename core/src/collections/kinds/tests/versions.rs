@@ -252,7 +252,7 @@ fn ask_queue<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &
 }
 
 fn ask_vec<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
-    let (index, item) = (u64::from(draw(rng, 9)), V::of(draw(rng, 6)));
+    let (index, item) = (usize::from(draw(rng, 9)), V::of(draw(rng, 6)));
     match draw(rng, 9) {
         0..3 => {
             batch.push_back(item);

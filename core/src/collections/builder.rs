@@ -1,0 +1,115 @@
+//! The builder that opens a collection of any kind.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use smalti_base::id::StoreId;
+use smalti_collections::Collection;
+
+use super::config::CollectionConfig;
+use super::error::OpenError;
+use super::handle::{Reader, Writer};
+use super::opened::{Opened, Role, open};
+use crate::Network;
+use crate::runtime::BoxFuture;
+
+/// A builder that opens a collection, returned by [`Map::builder`](super::Map::builder) and by the
+/// same function of the other collections.
+///
+/// A node opens each collection once. To share it between tasks, clone the handle.
+///
+/// # Examples
+/// ```
+/// # use smalti_core as smalti;
+/// use smalti::Network;
+/// use smalti::collections::{CollectionConfig, Map, MapWriter, OpenError};
+/// use smalti::groups::Storage;
+///
+/// async fn open(network: &Network) -> Result<MapWriter<String, u64>, OpenError> {
+///     Map::builder(network, "prices")
+///         .with_config(CollectionConfig::default().with_storage(Storage::Durable))
+///         .online_writer()
+///         .await
+/// }
+/// ```
+#[must_use = "the collection is not opened until a reader or writer is awaited"]
+pub struct CollectionBuilder<'a, C> {
+    network: &'a Network,
+    id: StoreId,
+    config: CollectionConfig,
+    collection: PhantomData<fn() -> C>,
+}
+
+impl<'a, C: Collection> CollectionBuilder<'a, C> {
+    pub(super) fn new(network: &'a Network, id: StoreId) -> Self {
+        Self {
+            network,
+            id,
+            config: CollectionConfig::default(),
+            collection: PhantomData,
+        }
+    }
+
+    /// Sets the storage, secrets and consensus settings. By default, the collection is stored in
+    /// memory and every node of the network can write to it.
+    pub fn with_config(mut self, config: CollectionConfig) -> Self {
+        self.config = config;
+        self
+    }
+
+    /// Opens the collection for reading and writing, without waiting for other nodes.
+    ///
+    /// The contents may be incomplete until the writer is [online](super::When::online).
+    ///
+    /// # Errors
+    /// Fails if this node already has the collection open, if the configuration is invalid or
+    /// permits only reading, or if the stored data cannot be loaded.
+    pub async fn writer(self) -> Result<Writer<C>, OpenError> {
+        self.open(Role::Writer).await.map(Writer::new)
+    }
+
+    /// Opens the collection for reading and writing, and waits until this node has every write that
+    /// was acknowledged before the call.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`writer`](Self::writer), and if the collection has
+    /// incompatible element types or stops before this node has caught up.
+    pub async fn online_writer(self) -> Result<Writer<C>, OpenError> {
+        self.open(Role::OnlineWriter).await.map(Writer::new)
+    }
+
+    /// Opens the collection for reading, without waiting for other nodes. A reader never votes.
+    ///
+    /// The contents may be incomplete until the reader is [online](super::When::online).
+    ///
+    /// # Errors
+    /// Fails if this node already has the collection open, if the configuration is invalid, or if
+    /// the stored data cannot be loaded.
+    pub async fn reader(self) -> Result<Reader<C>, OpenError> {
+        self.open(Role::Reader).await.map(Reader::new)
+    }
+
+    /// Opens the collection for reading, and waits until this node has every write that was
+    /// acknowledged before the call. This requires a running writer.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`reader`](Self::reader), and if the collection has
+    /// incompatible element types or stops before this node has caught up.
+    pub async fn online_reader(self) -> Result<Reader<C>, OpenError> {
+        self.open(Role::OnlineReader).await.map(Reader::new)
+    }
+
+    fn open(self, role: Role) -> BoxFuture<'a, Result<Arc<Opened>, OpenError>> {
+        open::<C>(self.network, self.id, self.config, role)
+    }
+}
+
+impl<C> fmt::Debug for CollectionBuilder<'_, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CollectionBuilder")
+            .field("id", &self.id)
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,259 @@
+//! Configuration of a node from environment variables.
+//!
+//! [`FromEnv`] adds `from_env` to [`NetworkBuilder`]. It reads the same variables as `smalti node`,
+//! so an application and the CLI can share one deployment manifest.
+//!
+//! ```no_run
+//! use smalti::NetworkBuilder;
+//! use smalti::env::FromEnv;
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let network = NetworkBuilder::from_env()?.build().await?;
+//! # Ok(()) }
+//! ```
+//!
+//! | Variable | Value |
+//! | --- | --- |
+//! | `SMALTI_NETWORK` (required) | the name of the network |
+//! | `SMALTI_NAME` | the name of the node |
+//! | `SMALTI_NETWORK_SECRET`, `SMALTI_ACCEPTED_SECRET`, `SMALTI_NODE_KEY` | a secret |
+//! | the same names followed by `_FILE` | the path of a file that contains the secret |
+//! | `SMALTI_LISTEN`, `SMALTI_PROMETHEUS_ADDR` | `IP:PORT` |
+//! | `SMALTI_DATA_DIR` | a path |
+//! | `SMALTI_BOOTSTRAP` | bootstrap peers, separated by spaces |
+//! | `SMALTI_BOOTSTRAP_WAIT` | a number of seconds |
+//! | `SMALTI_BOOTSTRAP_EXPECT` | a number of nodes |
+//! | `SMALTI_TAG` | tags, separated by commas |
+//! | `SMALTI_OPEN_NETWORK`, `SMALTI_NO_AUTO_BOOTSTRAP` | `true` or `false` |
+//! | `SMALTI_RELAY`, `SMALTI_DHT` | `true` or `false` |
+//!
+//! Each variable calls the corresponding setter, and `false` is equivalent to an unset variable.
+//! Setters that are called afterwards take precedence over the variables, and the variables take
+//! precedence over a [`Config`](crate::network::Config).
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Read as _;
+use std::net::SocketAddr;
+use std::str::FromStr;
+use std::time::Duration;
+
+use smalti_core::discovery::{self, BootstrapPeer};
+use smalti_core::{NetworkBuilder, SecretKey};
+
+/// The maximum size of a secret file in bytes. A path such as `/dev/urandom` has no end.
+const FILE_SIZE_MAX: u64 = 4_096;
+
+/// A builder that can be created from the [`SMALTI_*` variables](self).
+pub trait FromEnv: Sized {
+    /// Creates the builder from the environment of the process.
+    ///
+    /// # Errors
+    /// Fails if `SMALTI_NETWORK` is not set, if a variable is empty or invalid, if a secret file
+    /// cannot be read, or if a secret is set both directly and as a file.
+    fn from_env() -> Result<Self, EnvError> {
+        Self::from_vars(std::env::vars_os())
+    }
+
+    /// Creates the builder from pairs of variable names and values. If a name occurs more than once,
+    /// the last value is used.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`from_env`](Self::from_env).
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::NetworkBuilder;
+    /// use smalti::env::FromEnv;
+    ///
+    /// // Reads the environment, with a default for the network name.
+    /// let defaults = [("SMALTI_NETWORK".into(), "shop".into())];
+    /// let builder = NetworkBuilder::from_vars(defaults.into_iter().chain(std::env::vars_os()))?;
+    /// # Ok::<(), smalti::env::EnvError>(())
+    /// ```
+    fn from_vars(
+        variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
+    ) -> Result<Self, EnvError>;
+}
+
+/// An environment variable is missing or invalid. The message never contains a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("environment variable {variable}: {reason}")]
+pub struct EnvError {
+    variable: String,
+    reason: String,
+}
+
+impl EnvError {
+    fn new(variable: &str, reason: impl Display) -> Self {
+        Self {
+            variable: variable.to_owned(),
+            reason: reason.to_string(),
+        }
+    }
+
+    /// Returns the name of the variable.
+    #[must_use]
+    pub fn variable(&self) -> &str {
+        &self.variable
+    }
+}
+
+impl FromEnv for NetworkBuilder {
+    fn from_vars(
+        variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
+    ) -> Result<Self, EnvError> {
+        let pairs = variables.into_iter();
+        Variables(
+            pairs
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+        )
+        .builder()
+    }
+}
+
+struct Variables(BTreeMap<OsString, OsString>);
+
+impl Variables {
+    fn builder(&self) -> Result<NetworkBuilder, EnvError> {
+        // Ignoring the former name would start a node without the secret that the user has set.
+        if self.text("SMALTI_SECRET")?.is_some() {
+            let reason = "not supported; use SMALTI_NETWORK_SECRET or SMALTI_NODE_KEY";
+            return Err(EnvError::new("SMALTI_SECRET", reason));
+        }
+        let missing = || EnvError::new("SMALTI_NETWORK", "not set; set it to the network's name");
+        let network = self.text("SMALTI_NETWORK")?.ok_or_else(missing)?;
+        let peers = self
+            .text("SMALTI_BOOTSTRAP")?
+            .unwrap_or_default()
+            .split_whitespace();
+        let peers: Result<Vec<BootstrapPeer>, _> = peers.map(str::parse).collect();
+        let peers = peers.map_err(|error| EnvError::new("SMALTI_BOOTSTRAP", error))?;
+        let tags = self
+            .text("SMALTI_TAG")?
+            .into_iter()
+            .flat_map(|tags| tags.split(','));
+        let mut builder = NetworkBuilder::new(network)
+            .with_addresses(self.parse::<SocketAddr>("SMALTI_LISTEN")?)
+            .with_bootstrap(peers)
+            .with_discovery(discovery::Config::builder().with_tags(tags));
+        if let Some(name) = self.text("SMALTI_NAME")? {
+            builder = builder.with_name(name);
+        }
+        if let Some(secret) = self.secret("SMALTI_NETWORK_SECRET")? {
+            builder = builder.with_network_secret(secret);
+        }
+        if let Some(secret) = self.secret("SMALTI_ACCEPTED_SECRET")? {
+            builder = builder.with_accepted_secret(secret);
+        }
+        if let Some(key) = self.secret("SMALTI_NODE_KEY")? {
+            builder = builder.with_secret_key(derive_key(&key));
+        }
+        if let Some(directory) = self.text("SMALTI_DATA_DIR")? {
+            builder = builder.with_data_dir(directory);
+        }
+        if let Some(seconds) = self.parse::<u32>("SMALTI_BOOTSTRAP_WAIT")? {
+            builder = builder.with_bootstrap_wait(Duration::from_secs(seconds.into()));
+        }
+        if let Some(nodes) = self.parse("SMALTI_BOOTSTRAP_EXPECT")? {
+            builder = builder.with_bootstrap_expect(nodes);
+        }
+        if let Some(address) = self.parse("SMALTI_PROMETHEUS_ADDR")? {
+            builder = builder.with_prometheus_addr(address);
+        }
+        for (name, enable) in [
+            (
+                "SMALTI_OPEN_NETWORK",
+                NetworkBuilder::with_open_network as fn(_) -> _,
+            ),
+            (
+                "SMALTI_NO_AUTO_BOOTSTRAP",
+                NetworkBuilder::no_auto_bootstrap,
+            ),
+            ("SMALTI_RELAY", NetworkBuilder::with_relaying),
+            ("SMALTI_DHT", NetworkBuilder::with_dht),
+        ] {
+            if self.parse(name)? == Some(true) {
+                builder = enable(builder);
+            }
+        }
+        Ok(builder)
+    }
+
+    fn text(&self, name: &str) -> Result<Option<&str>, EnvError> {
+        match self
+            .0
+            .get(&OsString::from(name))
+            .map(|value| value.to_str())
+        {
+            None => Ok(None),
+            Some(None) => Err(EnvError::new(name, "not valid UTF-8")),
+            // An unset variable in a script or a manifest expands to an empty string.
+            Some(Some(text)) if text.trim().is_empty() => Err(EnvError::new(
+                name,
+                "empty; set a value or remove the variable",
+            )),
+            Some(text) => Ok(text),
+        }
+    }
+
+    fn parse<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, EnvError> {
+        let value = self.text(name)?.map(str::parse).transpose();
+        value.map_err(|error| EnvError::new(name, error))
+    }
+
+    fn secret(&self, name: &str) -> Result<Option<String>, EnvError> {
+        let file = format!("{name}_FILE");
+        match (self.text(name)?, self.text(&file)?) {
+            (secret, None) => Ok(secret.map(str::to_owned)),
+            (None, Some(path)) => read_secret_file(path)
+                .map(Some)
+                .map_err(|reason| EnvError::new(&file, reason)),
+            (Some(_), Some(_)) => Err(EnvError::new(
+                name,
+                format!("conflicts with {file}; set only one of them"),
+            )),
+        }
+    }
+}
+
+/// Reads a secret from the file at `path`, ignoring trailing newlines.
+#[doc(hidden)]
+pub fn read_secret_file(path: &str) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(FILE_SIZE_MAX + 1).read_to_end(&mut bytes))
+        .map_err(|error| format!("failed to read the file: {error}"))?;
+    let invalid =
+        |reason: &str| format!("the file {reason}; create it with `smalti secret > FILE`");
+    if bytes.len() as u64 > FILE_SIZE_MAX {
+        let reason = format!("exceeds the maximum of {FILE_SIZE_MAX} bytes");
+        return Err(invalid(&reason));
+    }
+    let text = str::from_utf8(&bytes).map_err(|_| invalid("is not UTF-8 text"))?;
+    let secret = text.trim_end_matches(['\r', '\n']);
+    if secret.trim().is_empty() {
+        return Err(invalid("is empty"));
+    }
+    // Otherwise the whole output of `smalti id` would be hashed to a different key.
+    if secret.contains('\n') {
+        return Err(invalid("has more than one line"));
+    }
+    Ok(secret.to_owned())
+}
+
+/// Derives the key of a node or an operator, and logs a warning if `text` is short.
+#[doc(hidden)]
+pub fn derive_key(text: &str) -> SecretKey {
+    let minimum = NetworkBuilder::RECOMMENDED_SECRET_LEN;
+    if text.len() < minimum {
+        tracing::warn!(
+            recommended_bytes = minimum,
+            "key is short and can be guessed from its public id; generate one with `smalti secret`"
+        );
+    }
+    SecretKey::from(text)
+}
