@@ -191,7 +191,7 @@ async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) 
     );
 
     let last = board.last.take().expect("all nodes have started");
-    let tagged = last.discovery().add_tags([Tag::from("new")]).await;
+    let tagged = last.discovery().add_tags([Tag::from("new")]);
     tagged.expect("the node runs");
     reached("each node knows of a new tag", &board.saw_change, nodes).await;
 }

@@ -263,6 +263,17 @@ impl Catalog {
         replaced
     }
 
+    /// Copies this node's own entry from `newer`, and returns whether the entry has changed.
+    #[doc(hidden)]
+    pub fn copy_local_from(&mut self, newer: &Self) -> bool {
+        let record = self.local.and_then(|local| newer.record(&local));
+        let changed = record.filter(|record| self.local() != Some(&record.entry));
+        if let Some(record) = changed {
+            self.put(record.entry.clone(), record.expires, record.place);
+        }
+        changed.is_some()
+    }
+
     pub(super) fn remove(&mut self, peer: &PeerId) -> Option<Record> {
         let record = self.signed.remove(peer)?;
         self.sums.remove(&record.entry);

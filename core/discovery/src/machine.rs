@@ -191,7 +191,6 @@ impl Discovery {
         self.views.set_local(self.own.address());
         self.publish_at = now.max(self.publish_allowed_at);
         self.publish_urgently |= urgent;
-        self.publish_due(now);
     }
 
     fn publish_due(&mut self, now: Instant) {
@@ -210,6 +209,7 @@ impl Discovery {
         self.own.renew(self.records.wall(now));
         self.change(Changed::Dates);
         self.own_renewed(now, false);
+        self.publish_due(now);
         self.schedule_announcement(now);
     }
 
@@ -495,7 +495,10 @@ impl Discovery {
 
     fn request(&mut self, now: Instant, request: RequestId, command: Command) {
         let result = match command {
-            Command::Local(change) => self.change_local(now, change),
+            Command::Local(change) => {
+                let changed = self.change_local(now, change);
+                changed.map(|()| self.publish_due(now))
+            }
             Command::Dial(peers) => {
                 peers
                     .into_iter()
@@ -534,7 +537,14 @@ impl Discovery {
         self.outputs.push_back(Output::Done { request, result });
     }
 
-    fn change_local(&mut self, now: Instant, change: LocalChange) -> Result<(), RequestError> {
+    /// Changes this node's entry. The next timeout broadcasts it, so consecutive changes coalesce.
+    ///
+    /// # Errors
+    /// Fails without effect if the entry would exceed a limit or the node is leaving.
+    pub fn change_local(&mut self, now: Instant, change: LocalChange) -> Result<(), RequestError> {
+        if self.leaves() {
+            return Err(RequestError::Left);
+        }
         if self.own.change(self.records.wall(now), change)? {
             self.change(Changed::Content);
             self.own_renewed(now, true);

@@ -65,6 +65,9 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Errors
     /// Fails if this node already has the collection open, if the configuration is invalid or
     /// permits only reading, or if the stored data cannot be loaded.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
     pub async fn writer(self) -> Result<Writer<C>, OpenError> {
         self.open(Role::Writer).await.map(Writer::new)
     }
@@ -75,6 +78,9 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Errors
     /// Fails under the same conditions as [`writer`](Self::writer), and if the collection has
     /// incompatible element types or stops before this node has caught up.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
     pub async fn online_writer(self) -> Result<Writer<C>, OpenError> {
         self.open(Role::OnlineWriter).await.map(Writer::new)
     }
@@ -86,6 +92,9 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Errors
     /// Fails if this node already has the collection open, if the configuration is invalid, or if
     /// the stored data cannot be loaded.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
     pub async fn reader(self) -> Result<Reader<C>, OpenError> {
         self.open(Role::Reader).await.map(Reader::new)
     }
@@ -96,6 +105,9 @@ impl<'a, C: Collection> CollectionBuilder<'a, C> {
     /// # Errors
     /// Fails under the same conditions as [`reader`](Self::reader), and if the collection has
     /// incompatible element types or stops before this node has caught up.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the collection can be opened again immediately.
     pub async fn online_reader(self) -> Result<Reader<C>, OpenError> {
         self.open(Role::OnlineReader).await.map(Reader::new)
     }

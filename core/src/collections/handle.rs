@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use smalti_base::id::{PeerId, StoreId};
 use smalti_collections::{Collection, collection};
 use smalti_consensus::{RestoreError, Version};
+use tokio_util::sync::DropGuard;
 
 use super::changes::Changes;
 use super::error::{OpenError, WriteError};
@@ -38,6 +39,7 @@ pub type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, WriteErro
 /// that was acknowledged anywhere.
 ///
 /// A clone is the same reader. When the last clone is dropped the node leaves the collection.
+/// The collection can be opened again immediately, which waits until the node has left.
 pub struct Reader<C: Collection> {
     opened: Arc<Opened>,
     collection: PhantomData<fn() -> C>,
@@ -194,7 +196,8 @@ impl<C: Collection> Reader<C> {
     /// last copy.
     ///
     /// # Cancel safety
-    /// The request continues if the future is dropped.
+    /// The request continues if the future is dropped after its first poll. Calling `leave` again,
+    /// or opening the collection, waits for the outcome.
     pub async fn leave(&self) -> Result<(), crate::groups::LeaveError> {
         self.opened.leave().await
     }
@@ -211,6 +214,11 @@ impl<C: Collection> Writer<C> {
     /// The collection, to be written by those who know its operations.
     pub(super) fn opened(&self) -> &Opened {
         &self.reader.opened
+    }
+
+    /// See [`Group::release_guard`](crate::Group::release_guard).
+    pub(crate) fn release_guard(&self) -> DropGuard {
+        self.opened().release_guard()
     }
 
     /// A reader of the same collection on this node.
@@ -314,11 +322,13 @@ impl<C: Collection> Writer<C> {
     /// Makes all operations of a batch as one: all or none, with nothing of others between, seen by nobody in part. Costs on
     /// each member what its operations cost one by one, and one entry of the log.
     ///
-    /// Where it is dropped before it ends, it may still be made. Waits as long as
-    /// [`Group::execute`](crate::Group::execute).
+    /// Waits as long as [`Group::execute`](crate::Group::execute).
     ///
     /// # Errors
     /// [`WriteError`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the whole batch may still be applied, at most once.
     pub async fn commit(&self, batch: Batch<C>) -> Written<C, Results> {
         let committed = self.opened().commit(batch.operations).await;
         committed.map_err(WriteError::typed)

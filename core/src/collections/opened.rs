@@ -14,6 +14,7 @@ use smalti_collections::{
 };
 use smalti_consensus::keys::GroupKey;
 use smalti_consensus::{LeadershipPreference, Version};
+use tokio_util::sync::DropGuard;
 
 use super::changes::Follower;
 use super::config::CollectionConfig;
@@ -322,6 +323,11 @@ impl Opened {
     pub(super) fn changes(&self, since: Option<Version>) -> Follower {
         let status = self.group.watched().clone();
         Follower::new(self.shared.clone(), status, since)
+    }
+
+    /// See [`Group::release_guard`].
+    pub(super) fn release_guard(&self) -> DropGuard {
+        self.group.release_guard()
     }
 
     /// Conditions on the group.

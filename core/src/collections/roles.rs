@@ -20,6 +20,9 @@ macro_rules! roles {
             ///
             /// # Errors
             /// Fails if this node already has the collection open, or has shut down.
+            ///
+            /// # Cancel safety
+            /// If the future is dropped, the collection can be opened again immediately.
             pub async fn writer(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
@@ -34,6 +37,9 @@ macro_rules! roles {
             ///
             /// # Errors
             /// Fails if this node already has the collection open, or has shut down.
+            ///
+            /// # Cancel safety
+            /// If the future is dropped, the collection can be opened again immediately.
             pub async fn reader(
                 network: &crate::Network,
                 id: impl Into<smalti_base::id::StoreId>,
@@ -68,6 +74,9 @@ macro_rules! operations {
                 ///
                 /// # Errors
                 /// [`WriteError`](crate::collections::WriteError).
+                ///
+                /// # Cancel safety
+                /// If the future is dropped, the write may still be applied, at most once.
                 pub async fn $name(&self, $($argument: $type),*) -> $given {
                     let mut batch = crate::collections::kinds::Batch::<$collection>::new();
                     let ticket = batch.$name($($argument),*);

@@ -15,6 +15,7 @@ use smalti_discovery::{
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::renewal::{self, RenewalError};
+use super::shared::LocalEntry;
 use super::wallet::{self, Audience, NotTaken, Wallet};
 use super::worker::Event as WorkerEvent;
 use crate::connections::{Connections, LinkError};
@@ -33,6 +34,7 @@ pub(super) struct Parts {
     pub(super) tasks: Tasks,
     pub(super) connections: Connections,
     pub(super) requests: mpsc::Sender<WorkerEvent>,
+    pub(super) entry: LocalEntry,
     pub(super) catalog: watch::Receiver<Catalog>,
     pub(super) notices: broadcast::WeakSender<Event>,
     pub(super) clock: ClockNews,
@@ -107,7 +109,10 @@ impl Discovery {
         Events(listen(&self.0.notices))
     }
 
-    /// What this node says of itself.
+    /// Returns this node's own catalog entry.
+    ///
+    /// The entry includes a tag, ticket, stream, function or group as soon as the call that added
+    /// it has returned. Other nodes learn of the change by gossip.
     #[must_use]
     pub fn me(&self) -> Arc<PeerEntry> {
         let catalog = self.0.catalog.borrow();
@@ -135,49 +140,65 @@ impl Discovery {
         self.request(Command::SyncWith(peer.into())).await
     }
 
-    /// Adds tags to what this node says of itself, and announces it at once.
+    /// Adds tags to this node's entry.
+    ///
+    /// The change applies immediately on this node, and reaches other nodes by gossip.
     ///
     /// # Errors
-    /// [`Error::Refused`] where there are too many.
-    pub async fn add_tags<M>(&self, tags: impl OneOrMany<Tag, M>) -> Result<(), Error> {
+    /// Fails without effect with [`Error::Refused`] if the node would have more than 128 tags, and
+    /// with [`Error::ShuttingDown`] if the node has left the network.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// use smalti::id::Tag;
+    ///
+    /// fn promote(network: &smalti::Network) -> Result<(), smalti::discovery::Error> {
+    ///     let primary = Tag::from("primary");
+    ///     network.discovery().add_tags(primary)?;
+    ///     assert!(network.discovery().me().has_tag(&primary));
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn add_tags<M>(&self, tags: impl OneOrMany<Tag, M>) -> Result<(), Error> {
         let mut list = Vec::new();
         tags.append_to(&mut list);
-        self.change(LocalChange::AddTags(list)).await
+        self.change(LocalChange::AddTags(list))
     }
 
-    /// Removes tags from what this node says of itself, and announces it at once.
+    /// Removes tags from this node's entry. Tags that the node does not have are ignored.
     ///
-    /// # Errors
-    /// [`Error::ShuttingDown`].
-    pub async fn remove_tags<M>(&self, tags: impl OneOrMany<Tag, M>) -> Result<(), Error> {
+    /// The change applies immediately on this node, and reaches other nodes by gossip.
+    pub fn remove_tags<M>(&self, tags: impl OneOrMany<Tag, M>) {
         let mut list = Vec::new();
         tags.append_to(&mut list);
-        self.change(LocalChange::RemoveTags(list)).await
+        self.withdraw(LocalChange::RemoveTags(list));
     }
 
-    /// Gives this node a ticket besides those that it has, which it shows to all peers that ask. Add tickets before you join what asks for them.
+    /// Adds a ticket, which this node presents to every peer that requests it.
     ///
-    /// A call or subscription that starts after this method has returned uses the new ticket.
-    ///
-    /// A ticket that any node could use must not be seen by others: see [`add_ticket_for`](Self::add_ticket_for).
+    /// A call, subscription or join that starts after this method has returned uses the new ticket.
+    /// If any node could use the ticket, restrict its audience with
+    /// [`add_ticket_for`](Self::add_ticket_for).
     ///
     /// # Errors
-    /// [`Error::TooManyTickets`].
-    pub async fn add_ticket(&self, ticket: impl Into<Ticket> + Send) -> Result<(), Error> {
-        self.put_ticket(ticket.into(), None, None).await
+    /// Fails without effect with [`Error::TooManyTickets`] if the ticket exceeds a limit, and with
+    /// [`Error::ShuttingDown`] if the node has left the network.
+    pub fn add_ticket(&self, ticket: impl Into<Ticket>) -> Result<(), Error> {
+        self.put_ticket(&ticket.into(), None, None)
     }
 
-    /// Like [`add_ticket`](Self::add_ticket), for a ticket that only those peers are shown of which `is_shown_to` says so.
+    /// Adds a ticket, which this node presents only to the peers that `is_shown_to` accepts.
     ///
     /// # Errors
-    /// As [`add_ticket`](Self::add_ticket).
-    pub async fn add_ticket_for(
+    /// Fails under the same conditions as [`add_ticket`](Self::add_ticket).
+    pub fn add_ticket_for(
         &self,
-        ticket: impl Into<Ticket> + Send,
+        ticket: impl Into<Ticket>,
         is_shown_to: impl Fn(&PeerId) -> bool + Send + Sync + 'static,
     ) -> Result<(), Error> {
         let audience = Arc::new(is_shown_to);
-        self.put_ticket(ticket.into(), Some(audience), None).await
+        self.put_ticket(&ticket.into(), Some(audience), None)
     }
 
     /// Fetches a ticket using `fetch`, adds it, and renews it in the background.
@@ -199,6 +220,9 @@ impl Discovery {
     /// # Errors
     /// Returns [`RenewalError`] if the first ticket cannot be fetched in time or cannot be added.
     /// No renewal is scheduled in that case.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, no ticket is added and no renewal is scheduled.
     pub async fn renew_ticket<F, T, E>(&self, fetch: F) -> Result<(), RenewalError>
     where
         F: FnMut() -> T + Send + 'static,
@@ -208,24 +232,18 @@ impl Discovery {
         renewal::begin(self.clone(), self.0.tasks.clone(), fetch).await
     }
 
-    /// Takes a ticket away from this node. What peers let it into by this ticket alone ends.
+    /// Removes a ticket. If the ticket is a [renewal](Self::renew_ticket), its predecessors are
+    /// removed too.
     ///
-    /// If the ticket is a [renewal](Self::renew_ticket), its predecessors are removed too.
-    ///
-    /// # Errors
-    /// [`Error::ShuttingDown`].
-    pub async fn remove_ticket(&self, ticket: &Ticket) -> Result<(), Error> {
-        self.wallet().remove(ticket.class, |held| held == ticket);
-        self.announce_tickets().await
+    /// The node stops presenting the ticket immediately. Peers revoke the access that depended on
+    /// the ticket when they learn of the change by gossip.
+    pub fn remove_ticket(&self, ticket: &Ticket) {
+        self.remove_tickets(ticket.class, |held| held == ticket);
     }
 
-    /// Takes all tickets of a class away from this node.
-    ///
-    /// # Errors
-    /// [`Error::ShuttingDown`].
-    pub async fn remove_tickets_of(&self, class: TicketClass) -> Result<(), Error> {
-        self.wallet().remove(class, |_| true);
-        self.announce_tickets().await
+    /// Removes all tickets of a class. See [`remove_ticket`](Self::remove_ticket).
+    pub fn remove_tickets_of(&self, class: TicketClass) {
+        self.remove_tickets(class, |_| true);
     }
 
     /// Asks a peer for the tickets of a class that it shows to this node. Nobody has judged them.
@@ -281,9 +299,18 @@ impl Discovery {
         self.0.local
     }
 
-    /// Changes what this node says of itself, for the other subsystems.
-    pub(crate) async fn change(&self, change: LocalChange) -> Result<(), Error> {
-        self.request(Command::Local(change)).await
+    /// Changes this node's entry immediately, and schedules its announcement.
+    pub(crate) fn change(&self, change: LocalChange) -> Result<(), Error> {
+        self.0.entry.change(change)?;
+        // If the queue is full, the worker is about to run anyway.
+        let _ = self.0.requests.try_send(WorkerEvent::LocalChanged);
+        Ok(())
+    }
+
+    /// Applies a change that does not enlarge this node's entry.
+    pub(crate) fn withdraw(&self, change: LocalChange) {
+        // Fails only if the node has left the network, which withdraws the whole entry.
+        let _ = self.change(change);
     }
 
     /// The tickets of this node.
@@ -298,17 +325,23 @@ impl Discovery {
     }
 
     /// Adds `ticket` as the successor of `predecessor`, unless `predecessor` has been removed.
-    pub(super) async fn add_renewed_ticket(
+    pub(super) fn add_renewed_ticket(
         &self,
         predecessor: &Ticket,
-        ticket: Ticket,
+        ticket: &Ticket,
     ) -> Result<(), Error> {
-        self.put_ticket(ticket, None, Some(predecessor)).await
+        self.put_ticket(ticket, None, Some(predecessor))
     }
 
-    async fn put_ticket(
+    fn remove_tickets(&self, class: TicketClass, is_removed: impl Fn(&Ticket) -> bool) {
+        self.wallet().remove(class, is_removed);
+        // Fails only if the node has left the network, which withdraws the whole entry.
+        let _ = self.announce_tickets();
+    }
+
+    fn put_ticket(
         &self,
-        ticket: Ticket,
+        ticket: &Ticket,
         audience: Option<Audience>,
         renews: Option<&Ticket>,
     ) -> Result<(), Error> {
@@ -320,9 +353,9 @@ impl Discovery {
             // The application has taken it away meanwhile, and the new one with it.
             Err(NotTaken::Gone) => return Ok(()),
         }
-        let announced = self.announce_tickets().await;
+        let announced = self.announce_tickets();
         if announced.is_err() {
-            self.wallet().remove(ticket.class, |held| *held == ticket);
+            self.wallet().remove(ticket.class, |held| held == ticket);
         }
         announced
     }
@@ -331,10 +364,7 @@ impl Discovery {
     pub(crate) async fn announce_addresses(self, endpoint: Arc<dyn Endpoint>) {
         loop {
             endpoint.addresses_changed().await;
-            match self
-                .change(LocalChange::SetAddresses(endpoint.addresses()))
-                .await
-            {
+            match self.change(LocalChange::SetAddresses(endpoint.addresses())) {
                 Ok(()) => {}
                 Err(Error::ShuttingDown) => return,
                 Err(error) => tracing::warn!(%error, "new addresses cannot be announced"),
@@ -343,11 +373,11 @@ impl Discovery {
     }
 
     /// Has the catalog say which tickets there are.
-    async fn announce_tickets(&self) -> Result<(), Error> {
+    fn announce_tickets(&self) -> Result<(), Error> {
         loop {
             let marks = self.wallet().marks();
             let change = LocalChange::extension(Marks::EXTENSION, marks.to_bytes());
-            self.change(change).await?;
+            self.change(change)?;
             self.wallet().record_announcement(&self.me());
             // Else another change has come between, which may have been announced before this one.
             if self.wallet().marks() == marks {

@@ -8,6 +8,7 @@ pub(crate) mod known_peers;
 mod links;
 mod renewal;
 mod sessions;
+mod shared;
 pub(crate) mod wallet;
 mod worker;
 

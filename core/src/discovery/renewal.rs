@@ -45,7 +45,7 @@ where
     E: fmt::Display + Send + 'static,
 {
     let mut ticket = with_timeout(&tasks, fetch()).await?;
-    discovery.add_ticket(ticket.clone()).await?;
+    discovery.add_ticket(ticket.clone())?;
     let owner = tasks.clone();
     owner.spawn("renew a ticket", async move {
         let runtime = tasks.runtime().clone();
@@ -98,9 +98,7 @@ async fn renew<E: fmt::Display>(
 ) -> Result<(), RenewalError> {
     let renewed = with_timeout(tasks, fetch).await?;
     if renewed != *ticket {
-        discovery
-            .add_renewed_ticket(ticket, renewed.clone())
-            .await?;
+        discovery.add_renewed_ticket(ticket, &renewed)?;
         *ticket = renewed;
     }
     Ok(())

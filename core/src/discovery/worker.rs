@@ -8,7 +8,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::time::Duration;
 use smalti_discovery as machine;
 use smalti_discovery::paths::Reachable;
 use smalti_discovery::{
@@ -20,6 +20,7 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 use super::handle::{ClockNews, Discovery, Parts};
 use super::links::{Gossip, LinkId, Links};
 use super::sessions::{CatalogSync, Sessions};
+use super::shared::SharedMachine;
 use crate::connections::link::{Link, Protocol};
 use crate::connections::{Connections, Listener};
 use crate::discovery::wallet::Wallet;
@@ -29,9 +30,6 @@ use crate::watch;
 
 /// What waits for the worker. Links and handles wait while it is full.
 const EVENTS_MAX: usize = 1_024;
-
-/// The machine extrapolates the wall clock; it is told where it would be off by more than this.
-const WALL_DEVIATION_MAX: Duration = Duration::from_millis(100);
 
 /// All that can happen around the machine.
 pub(super) enum Event {
@@ -62,6 +60,8 @@ pub(super) enum Event {
         peer: PeerId,
         sample: Option<Duration>,
     },
+    /// A handle has changed the node's entry, which moves the state machine's next timeout.
+    LocalChanged,
     Request {
         command: Command,
         reply: oneshot::Sender<Result<(), RequestError>>,
@@ -87,7 +87,6 @@ pub(crate) fn start(
     let (notices, _) = broadcast::channel(config.events_backlog.max(1));
     let listening = notices.downgrade();
     let local = identity.secret_key.peer_id();
-    let wall = identity.wall;
     let runtime = tasks.runtime().clone();
     let rng = ChaCha8Rng::from_seed(runtime.seed("discovery"));
     let now = runtime.now();
@@ -96,12 +95,13 @@ pub(crate) fn start(
     let without_id = without_id.collect();
     let machine = machine::Discovery::new(now, identity, config, rng);
     runtime.record_name(machine.local());
-    let catalog = watch::Sender::new(machine.catalog().clone());
+    let machine = SharedMachine::new(now, machine, runtime.clone());
+    let catalog = machine.catalog();
 
     // Ended as soon as the node has left; links are not, since they carry the departure.
     let receiving = tasks.child();
     accept(&receiving, listeners, &events);
-    let watched = catalog.subscribe();
+    let watched = catalog.clone();
     let clock = ClockNews::default();
     let worker = Worker {
         links: Links::new(
@@ -109,7 +109,7 @@ pub(crate) fn start(
             receiving.clone(),
             connections.clone(),
             events.clone(),
-            catalog.subscribe(),
+            catalog.clone(),
             local,
         ),
         without_id,
@@ -117,7 +117,7 @@ pub(crate) fn start(
             receiving.clone(),
             connections.clone(),
             events.clone(),
-            catalog.subscribe(),
+            catalog.clone(),
         ),
         connections: connections.clone(),
         events: events.clone(),
@@ -125,7 +125,6 @@ pub(crate) fn start(
         replies: BTreeMap::new(),
         completed: Vec::new(),
         requests: 0,
-        wall: (now, wall),
         catalog,
         catalog_changed: None,
         notices,
@@ -137,6 +136,7 @@ pub(crate) fn start(
         tasks: tasks.clone(),
         connections: connections.clone(),
         requests: events,
+        entry: machine.local_entry(),
         catalog: watched,
         notices: listening,
         clock,
@@ -189,9 +189,7 @@ struct Worker {
     /// The results of the requests that have completed in this turn.
     completed: Vec<(RequestId, Result<(), RequestError>)>,
     requests: u64,
-    /// The wall clock's last reading that the machine knows, and when it was taken.
-    wall: (Instant, WallTime),
-    catalog: watch::Sender<Catalog>,
+    catalog: watch::Receiver<Catalog>,
     /// Whether the catalog is another one, and whether more than dates of entries is different.
     catalog_changed: Option<bool>,
     notices: broadcast::Sender<machine::Event>,
@@ -200,7 +198,7 @@ struct Worker {
 }
 
 impl Host for Worker {
-    type Machine = machine::Discovery;
+    type Machine = SharedMachine;
     type Event = Event;
 
     fn input(&mut self, event: Event) -> Option<Input> {
@@ -240,6 +238,7 @@ impl Host for Worker {
                 .close(session)
                 .then_some(Input::SyncClosed { session, cause }),
             Event::Rtt { peer, sample } => Some(Input::Rtt { peer, sample }),
+            Event::LocalChanged => None,
             Event::Request { command, reply } => {
                 if let Command::Dial(peers) = &command {
                     // The machine does not dial a peer twice, but a dial in progress can use the
@@ -254,16 +253,6 @@ impl Host for Worker {
                 Some(Input::Request { request, command })
             }
         }
-    }
-
-    fn input_at(&mut self, now: Instant) -> Option<Input> {
-        let wall = self.receiving.runtime().wall();
-        let expected = self.wall.1 + now.since(self.wall.0);
-        let deviation = wall.since(expected).max(expected.since(wall));
-        (deviation > WALL_DEVIATION_MAX).then(|| {
-            self.wall = (now, wall);
-            Input::Wall(wall)
-        })
     }
 
     fn carry_out(&mut self, output: Output) {
@@ -302,13 +291,10 @@ impl Host for Worker {
         }
     }
 
-    fn end_turn(&mut self, machine: &machine::Discovery) -> ControlFlow<()> {
+    fn end_turn(&mut self, machine: &SharedMachine) -> ControlFlow<()> {
         if let Some(content) = self.catalog_changed.take() {
             // Dates alone wake nobody: in a network of thousands some entry is renewed all the time.
-            self.catalog.send_if_modified(|catalog| {
-                catalog.clone_from(machine.catalog());
-                content
-            });
+            machine.publish(content);
         }
         // Reply after publishing the catalog, so that a caller observes its own change.
         for (request, result) in self.completed.drain(..) {

@@ -6,11 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::id::{Digest, FunctionId};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Duration;
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::outcomes::Outcomes;
 use smalti_messaging::functions::{FUNCTIONS_MAX, Message, Offered, Refusal};
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::call::{Awaited, Calls, Incoming, Serve};
@@ -21,9 +19,6 @@ use crate::discovery::{Discovery, Error as DiscoveryError};
 use crate::meters::{FunctionMeters, FunctionMetrics};
 use crate::task::Tasks;
 use crate::tickets::Gates;
-
-/// The pause after the catalog has not taken what the node serves.
-const ANNOUNCE_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// Serves functions, and calls those of other nodes. A clone is the same node's.
 #[derive(Clone)]
@@ -36,8 +31,6 @@ pub(super) struct Shared {
     pub(super) gates: Gates,
     pub(super) meters: FunctionMeters,
     registry: Mutex<Registry>,
-    /// Told when what is announced may not be what is served.
-    changed: Notify,
     pub(super) shutdown: CancellationToken,
 }
 
@@ -47,6 +40,18 @@ struct Registry {
     /// Where a handler takes the place of another, it knows what that has done.
     outcomes: BTreeMap<FunctionId, Arc<Mutex<Outcomes<Awaited>>>>,
     generations: u64,
+}
+
+impl Registry {
+    /// Returns the served functions with the digests of their schemas.
+    fn offered(&self) -> impl Iterator<Item = (FunctionId, Digest)> {
+        (self.served.iter()).map(|(function, it)| (*function, it.schema))
+    }
+}
+
+/// Returns the change that makes the node's entry list exactly `functions`.
+fn offer(functions: impl Iterator<Item = (FunctionId, Digest)>) -> LocalChange {
+    LocalChange::extension(Offered::EXTENSION, Offered::new(functions).to_bytes())
 }
 
 struct Registered {
@@ -73,7 +78,6 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
         gates: foundation.gates.clone(),
         meters: FunctionMeters::default(),
         registry: Mutex::default(),
-        changed: Notify::new(),
         shutdown: CancellationToken::new(),
     }));
     let tasks = foundation.tasks;
@@ -81,7 +85,6 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
         "accept calls",
         functions.clone().accept(foundation.listener),
     );
-    tasks.spawn("announce functions", functions.clone().announce());
     functions
 }
 
@@ -114,6 +117,13 @@ impl Functions {
         if registry.served.len() >= FUNCTIONS_MAX {
             return Err(HandlerError::TooMany);
         }
+        // The entry changes under the registry's lock, so that both change in the same order.
+        let change = offer(registry.offered().chain([(function, schema)]));
+        match self.0.discovery.change(change) {
+            Ok(()) => {}
+            Err(DiscoveryError::ShuttingDown) => return Err(HandlerError::ShuttingDown),
+            Err(_) => return Err(HandlerError::TooMany),
+        }
         registry.generations += 1;
         let generation = registry.generations;
         let registered = Registered {
@@ -122,8 +132,6 @@ impl Functions {
             generation,
         };
         registry.served.insert(function, registered);
-        drop(registry);
-        self.0.changed.notify_one();
         Ok(generation)
     }
 
@@ -143,10 +151,10 @@ impl Functions {
         let served = registry.served.get(&function);
         if served.is_some_and(|it| it.generation == generation) {
             let removed = registry.served.remove(&function);
+            self.0.discovery.withdraw(offer(registry.offered()));
             drop(registry);
             // It may hold whatever the application has put into it.
             drop(removed);
-            self.0.changed.notify_one();
         }
     }
 
@@ -194,37 +202,6 @@ impl Functions {
                 incoming
                     .refuse(Refusal::UnknownFunction, &self.0.tasks)
                     .await;
-            }
-        }
-    }
-
-    /// Keeps what the node says of itself in step with what it serves.
-    async fn announce(self) {
-        let mut announced = Offered::default();
-        loop {
-            self.0.changed.notified().await;
-            let served: Vec<_> = {
-                let registry = self.registry();
-                let served = registry.served.iter();
-                served
-                    .map(|(function, it)| (*function, it.schema))
-                    .collect()
-            };
-            let offered = Offered::new(served);
-            if offered == announced {
-                continue;
-            }
-            let change = LocalChange::extension(Offered::EXTENSION, offered.to_bytes());
-            match self.0.discovery.change(change).await {
-                Ok(()) => announced = offered,
-                Err(DiscoveryError::ShuttingDown) => return,
-                Err(error) => {
-                    tracing::warn!(%error, "functions cannot be announced, which is tried again");
-                    let runtime = self.0.tasks.runtime();
-                    let at = runtime.now() + ANNOUNCE_AGAIN_AFTER;
-                    runtime.sleep_until(at, "announcement of functions").await;
-                    self.0.changed.notify_one();
-                }
             }
         }
     }

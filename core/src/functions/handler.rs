@@ -15,7 +15,10 @@ use super::handle::Functions;
 use super::serving::{CallContext, Server, Settings};
 use crate::tickets::{TicketValidator, Validators};
 
-/// Serves a function until it is dropped. Calls that were begun by then go on.
+/// A handle that serves a function until it is dropped.
+///
+/// Calls that have started continue after the drop, and the function can be served again
+/// immediately.
 #[must_use = "the function is served for as long as this is there"]
 pub struct Handler {
     functions: Functions,

@@ -172,10 +172,18 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// others, and creates the group or becomes a member of it in the background.
     /// [`When::online`](super::When::online) tells.
     ///
-    /// Where it is dropped before it ends, nothing is joined.
+    /// If this node is still leaving the group, because the last handle was dropped or
+    /// [`leave`](Group::leave) was called, this method first waits for that to finish. The wait
+    /// usually takes a few round trips, and is limited by the [graceful departure
+    /// window](crate::discovery::Config::graceful_departure_window).
     ///
     /// # Errors
-    /// [`JoinError`].
+    /// [`JoinError::AlreadyJoined`] if the group is running on this node and a handle of it exists,
+    /// or if another join is in progress. The other variants of [`JoinError`] report invalid
+    /// settings, a storage failure or a shutdown. The node has not joined after an error.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the node has not joined, and the call can be repeated immediately.
     pub async fn join(self) -> Result<Group<M>, JoinError> {
         let machine = Erased::new(self.machine).skipping(self.skipped);
         let membership = self.joining.join(machine).await?;

@@ -23,7 +23,7 @@ pub enum JoinError {
     /// The group key or the write key was created from an empty string, or is all zeros.
     #[error("the group key or the write key is empty; generate one with `smalti secret`")]
     EmptyKey,
-    /// This node is in the group already.
+    /// This node still has a handle of the group, or another join of the group is in progress.
     #[error("this node is in group {} already: clone its handle, or leave it first", .0.short())]
     AlreadyJoined(GroupId),
     /// Durable storage was asked for, and the node has no data directory.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::schema::Schema;
 use smalti_consensus::{Config, Generation, Index, Position};
+use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 
 use super::error::{CommandError, DeleteError, LeaveError, QueryError};
@@ -26,7 +27,8 @@ use crate::task::watched::Watched;
 ///
 /// A clone is the same membership. When the last clone is dropped the node leaves the group if it
 /// keeps nothing on disk, and otherwise goes away as for a restart. [`leave`](Self::leave) leaves
-/// for good.
+/// permanently. In each case, the group can be [joined](super::GroupBuilder::join) again
+/// immediately. A [`Pending`] result counts as a handle.
 pub struct Group<M: StateMachine = NoOp> {
     membership: Arc<Membership>,
     /// The worker runs a machine of exactly this type: the handle must not pass for one of a
@@ -169,13 +171,17 @@ impl<M: StateMachine> Group<M> {
     /// are sent: then each goes when it is polled again. One that is executed after another was
     /// [fed](Self::feed) is applied after it in any case.
     ///
-    /// Where it is dropped before it ends, the command may still be applied. Waits for at most
+    /// Waits for at most
     /// twice the [command timeout](super::GroupBuilder::with_command_timeout), and before that
     /// while 65,536 commands or 64 MiB of this node wait already.
     ///
     /// # Errors
     /// [`CommandError`]. It tells what was certainly not applied, and is given back, from what may
     /// have been.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the command may still be applied, at most once. The handle remains
+    /// usable. Executing the command again can apply it a second time.
     pub async fn execute(
         &self,
         command: M::Command,
@@ -189,6 +195,9 @@ impl<M: StateMachine> Group<M> {
     /// of the log, so this is far cheaper than one at a time.
     ///
     /// Gives one result for each. What holds of [`execute`](Self::execute) holds of each.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, any of the commands may still be applied, each at most once.
     pub async fn execute_many(
         &self,
         commands: impl IntoIterator<Item = M::Command>,
@@ -312,7 +321,8 @@ impl<M: StateMachine> Group<M> {
     /// [`delete`](Self::delete) to remove the last copy.
     ///
     /// # Cancel safety
-    /// The request continues if the future is dropped.
+    /// The request continues if the future is dropped after its first poll. Another call of `leave`
+    /// or [`join`](super::GroupBuilder::join) waits for the outcome.
     ///
     /// # Examples
     /// ```
@@ -352,6 +362,12 @@ impl<M: StateMachine> Group<M> {
     /// ```
     pub async fn delete(&self) -> Result<(), DeleteError> {
         self.membership.delete().await
+    }
+
+    /// Returns a guard for a wrapper whose background tasks hold handles. Once the guard is
+    /// dropped, a new join waits for the remaining handles instead of failing.
+    pub(crate) fn release_guard(&self) -> DropGuard {
+        self.membership.departure.released.clone().drop_guard()
     }
 
     /// Waits until the group has ended on this node, which may join it again then.

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::calls::Outcomes;
 use super::query::{Consistency, Query};
 use super::switchboard::Inbox;
+use crate::task::tasks::Running;
 
 /// Bytes of messages that wait for a worker. Beyond it messages are dropped, which consensus bears.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -59,10 +60,17 @@ pub(super) enum Event {
     Recover,
     /// An operator keeps this generation of a conflict.
     Resolve(Generation),
-    /// The node leaves the group permanently. The sender is used only if the request is refused.
-    Leave(oneshot::Sender<LeaveRefusal>),
+    /// The node leaves the group permanently.
+    Leave(LeaveRequest),
     /// Somebody waits until the node may be stopped.
     AskToStop,
+}
+
+/// A request to leave the group. The worker holds it until it refuses the request or ends.
+pub(super) struct LeaveRequest {
+    pub(super) refusal: oneshot::Sender<LeaveRefusal>,
+    /// Makes a new join wait for the outcome, even if the caller of `leave` no longer waits.
+    pub(super) _pending: Running,
 }
 
 /// Puts what comes from bonds and the disk into a worker's queue.

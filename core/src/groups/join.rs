@@ -9,21 +9,24 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Generation, Identity, LocalName, NodeName, Recovered, RestoreError, StorageClass,
+    Config, Identity, LocalName, NodeName, Recovered, RestoreError, StorageClass,
 };
-use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
+use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
 
+use super::announcement::Announcement;
 use super::authorization::Keyring;
 use super::erased::Erased;
 use super::error::JoinError;
 use super::inbox::{Event, Mailbox, MessageBytes};
-use super::membership::{BUDGET, Membership};
+use super::membership::{BUDGET, Departure, Membership};
 use super::registry::{Groups, Joined};
 use super::view::GroupStatus;
 use super::worker::{Backups, Ended, Parts, Worker};
 use crate::meters::GroupMeter;
 use crate::runtime::BoxFuture;
 use crate::store::GroupStore;
+use crate::task::Tasks;
 use crate::task::events::BACKLOG;
 use crate::task::watched::Watched;
 use crate::tickets::{Gate, Validators};
@@ -73,6 +76,12 @@ impl Joining {
     async fn run(mut self, state: Erased) -> Result<Membership, JoinError> {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
+        if !self.groups.wait_until_vacant(group).await {
+            return Err(JoinError::AlreadyJoined(group));
+        }
+        if self.groups.shutdown().is_cancelled() {
+            return Err(JoinError::ShuttingDown);
+        }
         let (events, queue) = mpsc::unbounded_channel();
         let registration = self.register(group, &access, events)?;
         let gate = registration.gate.clone();
@@ -83,8 +92,11 @@ impl Joining {
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
         let machine = self.build_machine(group, &access, state, recovered).await?;
 
-        let announced = self.announce(&registration).await?;
         let node = &self.groups.0;
+        let disk = node.skipped.disk().await;
+
+        // There must be no `await` below, because only the worker leaves the switchboard.
+        let announcement = Announcement::new(node.discovery.clone(), group)?;
         let (key, switchboard) = (self.key.clone(), node.switchboard.clone());
         switchboard.join(group, key, access.clone(), gate.clone(), mailbox);
 
@@ -99,14 +111,14 @@ impl Joining {
             gate,
             creation: node.creation.clone(),
             store,
-            backups: Backups::new(registration.name.clone(), node.skipped.disk().await),
+            backups: Backups::new(registration.name.clone(), disk),
             status: registration.status.clone(),
             meter: registration.meter.clone(),
             notices: broadcast::channel(BACKLOG).0,
             generation_changes: Arc::default(),
             budget: Arc::new(Semaphore::new(BUDGET)),
-            announced,
-            closing: self.groups.shutdown().child_token(),
+            announcement,
+            closing: registration.closing.clone(),
             departure_window: node.departure_window,
             command_timeout: self.command_timeout,
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
@@ -127,9 +139,6 @@ impl Joining {
             return Err(JoinError::EmptyKey);
         }
         let access = WriteAccess::new(self.write_key.take(), self.write_verifier)?;
-        if self.groups.shutdown().is_cancelled() {
-            return Err(JoinError::ShuttingDown);
-        }
         Ok(access)
     }
 
@@ -145,6 +154,11 @@ impl Joining {
         let meter = Arc::new(GroupMeter::default());
         let (ended_sender, ended) = watch::channel(false);
         let gate = (self.groups.0.gates).open(name.clone(), self.validators.clone());
+        let closing = self.groups.shutdown().child_token();
+        let departure = Departure {
+            released: closing.child_token(),
+            requests: Tasks::new(self.groups.0.tasks.runtime().clone()),
+        };
         let joined = Joined {
             name: name.clone(),
             keyring: Keyring {
@@ -156,6 +170,7 @@ impl Joining {
             is_advertised: None,
             status: status.clone(),
             meter: meter.clone(),
+            departure: departure.clone(),
             ended: ended.clone(),
             is_durable: self.storage == Storage::Durable,
             is_over: false,
@@ -163,11 +178,11 @@ impl Joining {
         if !self.groups.enter(group, joined) {
             return Err(JoinError::AlreadyJoined(group));
         }
-        let entered = Arc::new(Entered {
+        let entered = Entered {
             groups: self.groups.clone(),
             group,
             ended: ended_sender,
-        });
+        };
         Ok(Registration {
             group,
             name,
@@ -175,6 +190,8 @@ impl Joining {
             events,
             status,
             meter,
+            closing,
+            departure,
             ended,
             entered,
         })
@@ -235,27 +252,6 @@ impl Joining {
         })
     }
 
-    /// Advertises the membership in the catalog, and waits until the first entry is published.
-    /// Returns the sender that updates the advertised generation.
-    async fn announce(
-        &self,
-        registration: &Registration,
-    ) -> Result<watch::Sender<Option<Generation>>, JoinError> {
-        let (announced, to_announce) = watch::channel(None);
-        let (first, was_announced) = oneshot::channel();
-        let groups = self.groups.clone();
-        let announcing = groups.announce(registration.group, to_announce, first);
-        // The node must not join the group again before this task has withdrawn the entry.
-        // Otherwise the withdrawal would remove the entry of the new membership.
-        let entered = registration.entered.clone();
-        self.groups.0.tasks.spawn("announce group", async move {
-            announcing.await;
-            drop(entered);
-        });
-        was_announced.await.map_err(|_| JoinError::ShuttingDown)??;
-        Ok(announced)
-    }
-
     /// Returns the state that the group's handles share with the worker.
     fn membership(
         &self,
@@ -275,6 +271,7 @@ impl Joining {
             generation_changes: parts.generation_changes.clone(),
             switchboard: parts.switchboard.clone(),
             closing: parts.closing.clone(),
+            departure: registration.departure.clone(),
             ended: registration.ended.clone(),
             creation: access.may_write().then(|| parts.creation.clone()),
             gate: registration.gate.clone(),
@@ -287,7 +284,7 @@ impl Joining {
     }
 
     /// Spawns the task that runs the group and cleans up after it.
-    fn spawn_worker(self, parts: Parts, access: WriteAccess, entered: Arc<Entered>) {
+    fn spawn_worker(self, parts: Parts, access: WriteAccess, entered: Entered) {
         let (group, switchboard) = (parts.group, parts.switchboard.clone());
         let (key, worker) = (self.key, Worker::new(parts));
         self.groups.0.tasks.spawn("group", async move {
@@ -355,11 +352,13 @@ struct Registration {
     events: mpsc::UnboundedSender<Event>,
     status: Arc<Watched<GroupStatus>>,
     meter: Arc<GroupMeter>,
+    closing: CancellationToken,
+    departure: Departure,
     ended: watch::Receiver<bool>,
-    entered: Arc<Entered>,
+    entered: Entered,
 }
 
-/// Notes that the node is in the group for as long as a share of it exists.
+/// Notes that the node is in the group until it is dropped.
 struct Entered {
     groups: Groups,
     group: GroupId,

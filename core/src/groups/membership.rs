@@ -16,7 +16,7 @@ use super::creation::{AfterDelete, Creation};
 use super::error::{CommandError, DeleteError, LeaveError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::GenerationChanges;
-use super::inbox::Event;
+use super::inbox::{Event, LeaveRequest};
 use super::switchboard::Switchboard;
 use super::view::GroupStatus;
 use crate::task::Tasks;
@@ -41,6 +41,7 @@ pub(super) struct Membership {
     pub(super) generation_changes: Arc<GenerationChanges>,
     pub(super) switchboard: Switchboard,
     pub(super) closing: CancellationToken,
+    pub(super) departure: Departure,
     pub(super) ended: watch::Receiver<bool>,
     /// `None` if this node may only read.
     pub(super) creation: Option<Creation>,
@@ -51,6 +52,15 @@ pub(super) struct Membership {
     pub(super) command_timeout: Duration,
     /// Whether commands can be written as the voters read them: not before the node has been online, since it does not know them.
     pub(super) knows_voters: AtomicBool,
+}
+
+/// Shows a new join whether an existing membership is about to end.
+#[derive(Clone)]
+pub(super) struct Departure {
+    /// Cancelled when the application has no handle left, or the node shuts down.
+    pub(super) released: CancellationToken,
+    /// Counts the requests to leave that are undecided.
+    pub(super) requests: Tasks,
 }
 
 impl Drop for Membership {
@@ -121,7 +131,10 @@ impl Membership {
     pub(super) async fn leave(&self) -> Result<(), LeaveError> {
         let (sender, refusal) = oneshot::channel();
         // A worker that ends drops the sender.
-        self.tell(Event::Leave(sender));
+        self.tell(Event::Leave(LeaveRequest {
+            refusal: sender,
+            _pending: self.departure.requests.running(),
+        }));
         match refusal.await {
             Ok(LeaveRefusal::LastCopy) => return Err(LeaveError::LastCopy),
             Ok(LeaveRefusal::NoQuorum) => return Err(LeaveError::NoQuorum),

@@ -26,6 +26,7 @@
 // a few lines of `builder`, `handle`, `query` and `erased`. All else, consensus included, is
 // compiled once, in this crate.
 
+mod announcement;
 mod authorization;
 mod backup;
 mod builder;

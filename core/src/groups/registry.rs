@@ -11,14 +11,15 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::{Generation, Position, bonds};
-use smalti_discovery::{Catalog, GroupInfo, LocalChange, PeerEntry, Selection};
-use tokio::sync::{Notify, mpsc, oneshot};
+use smalti_discovery::{Catalog, PeerEntry, Selection};
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::authorization::Keyring;
 use super::creation::{self, AfterDelete, Creation};
 use super::health::Unavailable;
 use super::inbox::Event;
+use super::membership::Departure;
 use super::skipped::SkippedEntries;
 use super::switchboard::Switchboard;
 use super::view::GroupStatus;
@@ -32,7 +33,7 @@ use crate::store::Store;
 use crate::task::Tasks;
 use crate::task::watched::Watched;
 use crate::tickets::Gates;
-use crate::{discovery, watch};
+use crate::watch;
 
 /// How long a node that shuts down waits until its bootstrap peers have its leave messages.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,6 +74,7 @@ pub(super) struct Joined {
     pub(super) is_advertised: Option<bool>,
     pub(super) status: Arc<Watched<GroupStatus>>,
     pub(super) meter: Arc<GroupMeter>,
+    pub(super) departure: Departure,
     pub(super) ended: watch::Receiver<bool>,
     /// Whether the node keeps what it has of the group on its disk.
     pub(super) is_durable: bool,
@@ -330,6 +332,26 @@ impl Groups {
         &self.0.shutdown
     }
 
+    /// Waits until this node's previous membership in `group` has ended, if it is about to end.
+    /// Returns `false` if the application still uses that membership.
+    pub(super) async fn wait_until_vacant(&self, group: GroupId) -> bool {
+        let previous = self.members().get(&group).map(|joined| {
+            let status = joined.status.clone();
+            (joined.departure.clone(), status, joined.ended.clone())
+        });
+        let Some((departure, status, mut ended)) = previous else {
+            return true;
+        };
+        // A worker that ends publishes its status before it drops the requests.
+        departure.requests.ended().await;
+        if !departure.released.is_cancelled() && status.get().stopped.is_none() {
+            return false;
+        }
+        // An error means that the worker is gone.
+        let _ = ended.wait_for(|ended| *ended).await;
+        true
+    }
+
     /// Notes that the node is in a group, unless it is already.
     pub(super) fn enter(&self, group: GroupId, joined: Joined) -> bool {
         let mut members = self.members();
@@ -353,49 +375,6 @@ impl Groups {
             }
             Some(_) => joined.is_over = true,
         }
-    }
-
-    /// Announces which generation of the group the node belongs to, until there is nobody left who
-    /// could change it; then that the node is in the group no longer. `first` is told how the first
-    /// announcement went; nothing more is announced where that failed.
-    pub(super) async fn announce(
-        self,
-        group: GroupId,
-        mut generation: watch::Receiver<Option<Generation>>,
-        first: oneshot::Sender<Result<(), discovery::Error>>,
-    ) {
-        let mut first = Some(first);
-        loop {
-            let known = generation.borrow_and_update().map(|it| it.0);
-            let info = GroupInfo { generation: known };
-            let change = LocalChange::SetGroup(group, info);
-            let result = self.0.discovery.change(change).await;
-            let failed = result.is_err();
-            match first.take() {
-                // Nobody listens where the join was given up; the sender of generations is gone
-                // then as well.
-                Some(first) => {
-                    let _ = first.send(result);
-                    if failed {
-                        return;
-                    }
-                }
-                None => {
-                    if let Err(error) = result {
-                        tracing::warn!(group = %group.short(), %error, "a group cannot be announced");
-                    }
-                }
-            }
-            if generation.changed().await.is_err() {
-                break;
-            }
-        }
-        // Fails only where the node has left the network.
-        let _ = self
-            .0
-            .discovery
-            .change(LocalChange::RemoveGroup(group))
-            .await;
     }
 
     /// Ends all groups, and then all bonds. Takes as long as the slowest departure does.

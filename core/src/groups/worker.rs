@@ -22,6 +22,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::backups::Backups;
+use super::announcement::Announcement;
 use super::backup::Backup;
 use super::calls::{Calls, Outcomes};
 use super::commands::Writer;
@@ -30,7 +31,7 @@ use super::erased::Erased;
 use super::error::{QueryError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::{GenerationChange, GenerationChanges};
-use super::inbox::{Event, MessageBytes};
+use super::inbox::{Event, LeaveRequest, MessageBytes};
 use super::query::{Consistency, Query};
 use super::switchboard::{Outgoing, Switchboard};
 use super::view::GroupStatus;
@@ -41,7 +42,6 @@ use crate::task::Tasks;
 use crate::task::timer::Timer;
 use crate::task::watched::Watched;
 use crate::tickets::Gate;
-use crate::watch;
 use crate::witness::witness;
 
 /// Events taken before the machine's outputs are: what they have in common, an append to each
@@ -70,8 +70,7 @@ pub(super) struct Parts {
     pub(super) notices: broadcast::Sender<GroupEvent>,
     pub(super) generation_changes: Arc<GenerationChanges>,
     pub(super) budget: Arc<Semaphore>,
-    /// The generation of the group that is announced.
-    pub(super) announced: watch::Sender<Option<consensus::Generation>>,
+    pub(super) announcement: Announcement,
     pub(super) closing: CancellationToken,
     pub(super) departure_window: Duration,
     pub(super) command_timeout: Duration,
@@ -111,7 +110,7 @@ pub(super) struct Worker {
     /// status up to date.
     events: Vec<GroupEvent>,
     /// The callers of `leave`, which are notified if the request is refused.
-    leavers: Vec<oneshot::Sender<consensus::LeaveRefusal>>,
+    leavers: Vec<LeaveRequest>,
     stopped: Option<Stopped>,
     has_ended: bool,
     /// A simulator is told what this member holds once this entry is applied.
@@ -289,8 +288,8 @@ impl Worker {
             Event::Recover => Input::Recover,
             Event::Resolve(keep) => Input::Resolve(keep),
             Event::AskToStop => Input::AskToStop,
-            Event::Leave(refusal) => {
-                self.leavers.push(refusal);
+            Event::Leave(request) => {
+                self.leavers.push(request);
                 Input::LeaveBy(now + self.parts.departure_window)
             }
         };
@@ -345,8 +344,7 @@ impl Worker {
             Claim::Member(registration) => Some(registration.generation),
             _ => None,
         };
-        let announced = &self.parts.announced;
-        announced.send_if_modified(|it| std::mem::replace(it, generation) != generation);
+        self.parts.announcement.set(generation);
         self.parts
             .creation
             .send(self.parts.group, GroupInput::Claim(claim));
@@ -543,7 +541,7 @@ impl Worker {
             tracing::warn!(group = %self.parts.group.short(), ?why, "cannot leave group");
             for caller in self.leavers.drain(..) {
                 // The caller may have dropped its future.
-                let _ = caller.send(why);
+                let _ = caller.refusal.send(why);
             }
         }
         if let consensus::Event::Differs(peer, difference) = &event {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 use smalti_collections::{Key, MapChange, Value};
+use tokio_util::sync::DropGuard;
 
 use super::expiry::Expiry;
 use super::lease::{Keeper, Lease};
@@ -25,7 +26,12 @@ const TIME_TO_LIVE_MIN: Duration = Duration::from_millis(100);
 /// Keys of which each belongs to one node at a time. See the [module](crate::leases).
 ///
 /// A clone is the same. When the last clone is dropped, and the last lease is released, the node leaves the map.
-pub struct Leases<K: Key, V: Value = ()>(Arc<Shared<K, V>>);
+/// The leases can then be opened again immediately, which waits until the node has left.
+pub struct Leases<K: Key, V: Value = ()>(
+    Arc<Shared<K, V>>,
+    /// Held only by the application's handles, whereas background tasks also hold the map.
+    Arc<DropGuard>,
+);
 
 struct Shared<K: Key, V: Value> {
     map: MapWriter<K, Slot<V>>,
@@ -105,6 +111,9 @@ impl<K: Key, V: Value> Leases<K, V> {
     ///
     /// # Errors
     /// [`OpenError`], for example where this node has them open already: clone the handle.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the leases are closed and can be opened again immediately.
     pub async fn open(network: &Network, id: impl Into<StoreId>) -> Result<Self, OpenError> {
         Self::open_with_config(network, id, LeaseConfig::default()).await
     }
@@ -113,6 +122,9 @@ impl<K: Key, V: Value> Leases<K, V> {
     ///
     /// # Errors
     /// [`OpenError`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the leases are closed and can be opened again immediately.
     pub async fn open_with_config(
         network: &Network,
         id: impl Into<StoreId>,
@@ -125,13 +137,15 @@ impl<K: Key, V: Value> Leases<K, V> {
         let (clock, tasks) = (network.clock(), network.tasks().clone());
         let expiring = tasks.child();
         expiring.spawn("expire leases", expire(map.clone(), clock.clone()));
-        Ok(Self(Arc::new(Shared {
+        let in_use = Arc::new(map.release_guard());
+        let shared = Arc::new(Shared {
             map,
             clock,
             tasks,
             expiring,
             time_to_live: config.time_to_live,
-        })))
+        });
+        Ok(Self(shared, in_use))
     }
 
     /// Acquires a key, and puts `value` there for others to see. Waits while another holds it, in no particular order. Where it is dropped
@@ -202,7 +216,8 @@ impl<K: Key, V: Value> Leases<K, V> {
         if exchange.await?.is_err() {
             return Ok(None);
         }
-        let (keeper, lease) = Keeper::new(map.clone(), clock.clone(), key, slot, asked);
+        let (keeper, lease) =
+            Keeper::new(map.clone(), clock.clone(), key, slot, asked, self.1.clone());
         // As long as a key is held, this node frees those of others, too.
         let shared = self.0.clone();
         tasks.spawn("keep a lease", async move {
@@ -254,7 +269,7 @@ impl<K: Key> Leases<K> {
 
 impl<K: Key, V: Value> Clone for Leases<K, V> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self(self.0.clone(), self.1.clone())
     }
 }
 

@@ -1,6 +1,7 @@
 //! A key that is held, and its renewal.
 
 use std::fmt;
+use std::sync::Arc;
 
 use smalti_base::time::{Duration, Instant};
 use smalti_collections::{Key, Value};
@@ -21,6 +22,8 @@ pub struct Lease<K> {
     clock: Clock,
     state: watch::Receiver<State>,
     release: DropGuard,
+    /// Marks the map as in use by the application.
+    _in_use: Arc<DropGuard>,
 }
 
 /// The state of a lease.
@@ -98,6 +101,7 @@ impl<K: Key, V: Value> Keeper<K, V> {
         key: K,
         slot: Slot<V>,
         asked: Instant,
+        in_use: Arc<DropGuard>,
     ) -> (Self, Lease<K>) {
         let release = CancellationToken::new();
         let (sender, state) = watch::channel(State::Held(asked + slot.time_to_live()));
@@ -107,6 +111,7 @@ impl<K: Key, V: Value> Keeper<K, V> {
             clock: clock.clone(),
             state,
             release: release.clone().drop_guard(),
+            _in_use: in_use,
         };
         let keeper = Self {
             map,

@@ -20,7 +20,6 @@ use crate::discovery::Discovery;
 use crate::runtime::Endpoint;
 use crate::task::Tasks;
 use crate::task::driver::{Host, drive};
-use crate::watch;
 
 /// How long a relay has to answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
@@ -52,7 +51,6 @@ struct Worker {
     candidates: Selection,
     links: BTreeMap<LinkId, Tasks>,
     events: mpsc::Sender<Event>,
-    announcement: watch::Sender<Reachable>,
 }
 
 impl Host for Worker {
@@ -98,7 +96,7 @@ impl Host for Worker {
                 }
             }
             Output::Announce(announcement) => {
-                self.announcement.send_replace(Reachable {
+                self.client.say(&Reachable {
                     relays: false,
                     through: announcement.relays,
                     seen: announcement.public_address,
@@ -149,7 +147,7 @@ impl Relays {
                 relays: true,
                 ..Reachable::default()
             };
-            return self.say(&reachable).await;
+            return self.say(&reachable);
         }
         let (events, queue) = mpsc::channel(EVENTS_MAX);
         let (mut catalog, sender) = (self.discovery.catalog_watch(), events.clone());
@@ -161,14 +159,6 @@ impl Relays {
                 current = catalog.changed().await;
             }
         });
-        let (announcement, mut announcements) = watch::channel(Reachable::default());
-        let client = self.clone();
-        self.tasks.spawn("announce relays", async move {
-            while announcements.changed().await.is_ok() {
-                let reachable = announcements.borrow_and_update().clone();
-                client.say(&reachable).await;
-            }
-        });
         let rng = ChaCha8Rng::from_seed(self.tasks.runtime().seed("relay selection"));
         let machine = RelaySelection::new(self.discovery.local_id(), rng);
         let tasks = self.tasks.clone();
@@ -177,14 +167,13 @@ impl Relays {
             candidates: Selection::default(),
             links: BTreeMap::new(),
             events,
-            announcement,
         };
         drive(&tasks, machine, worker, queue).await;
     }
 
-    async fn say(&self, said: &Reachable) {
+    fn say(&self, said: &Reachable) {
         let change = LocalChange::SetExtension(Reachable::EXTENSION, said.to_bytes());
-        if let Err(error) = self.discovery.change(change).await {
+        if let Err(error) = self.discovery.change(change) {
             tracing::debug!(%error, "the relays of this node are not announced");
         }
     }

@@ -45,6 +45,11 @@ const TOGETHER_MAX: usize = 16_384;
 /// were sent, and those of several in the order of arrival. An application that does not take them holds up
 /// the producers, and may be disconnected by those without a history: what it then misses is counted
 /// ([`stats`](Self::stats), [`events`](Self::events)). Dropping the consumer unsubscribes.
+///
+/// # Cancel safety
+/// The subscription belongs to the consumer, so dropping the future of [`recv`](Self::recv) or of a
+/// [condition](Self::when) neither ends the subscription nor loses a message. After the consumer is
+/// dropped, a new consumer can subscribe immediately.
 pub struct Consumer<D> {
     stream: StreamId,
     pub(super) inbox: Arc<Inbox>,

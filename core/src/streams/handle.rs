@@ -11,12 +11,12 @@ use smalti_base::schema::{Difference, Schema};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
-use smalti_discovery::{EntryVersion, LocalChange, StreamInfo};
+use smalti_discovery::{EntryVersion, LocalChange};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::{
     Beginning, HANDSHAKE_LEN_MAX, Refusal, STREAMS_ALPN, SubscribeFrom,
 };
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::answer::Answer;
@@ -25,7 +25,7 @@ use super::request::{Event, Request};
 use super::shared::Handle;
 use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, Listener, Permit};
-use crate::discovery::{Discovery, Error as DiscoveryError};
+use crate::discovery::Discovery;
 use crate::meters::{Direction, StreamMeters, StreamMetrics};
 use crate::runtime::Disk;
 use crate::task::Tasks;
@@ -55,8 +55,6 @@ pub(super) struct Shared {
     pub(super) discovery: Discovery,
     pub(super) gates: Gates,
     registry: Mutex<Registry>,
-    /// Told when what is announced may not be what is produced.
-    pub(super) changed: Notify,
     pub(super) consumers: AtomicU64,
     pub(super) meters: StreamMeters,
     /// The data directory, if the node has one.
@@ -68,8 +66,8 @@ pub(super) struct Shared {
 #[derive(Default)]
 pub(super) struct Registry {
     pub(super) producers: BTreeMap<StreamId, Registered>,
-    /// The writer of the durable history of each name: one at a time.
-    pub(super) histories: BTreeMap<String, Arc<Semaphore>>,
+    /// For each durable history, a token that is cancelled when its newest writer has finished.
+    pub(super) histories: BTreeMap<String, CancellationToken>,
     pub(super) generations: u64,
 }
 
@@ -122,14 +120,12 @@ pub(crate) fn start(
         discovery: discovery.clone(),
         gates: gates.clone(),
         registry: Mutex::default(),
-        changed: Notify::new(),
         consumers: AtomicU64::new(0),
         meters: StreamMeters::default(),
         disk: DataDir::new(disk),
         shutdown: CancellationToken::new(),
     }));
     tasks.spawn("accept subscriptions", streams.clone().accept(listener));
-    tasks.spawn("announce streams", streams.clone().announce());
     streams
 }
 
@@ -162,8 +158,7 @@ impl Streams {
             .is_some_and(|there| there.generation == generation)
         {
             registry.producers.remove(&stream);
-            drop(registry);
-            self.0.changed.notify_one();
+            self.0.discovery.withdraw(LocalChange::RemoveStream(stream));
         }
     }
 
@@ -309,44 +304,6 @@ impl Streams {
             archive: there.archive.clone(),
             state: there.state,
         })
-    }
-
-    /// Keeps what the node says of itself in step with what it produces.
-    async fn announce(self) {
-        let mut announced: BTreeMap<StreamId, StreamInfo> = BTreeMap::new();
-        loop {
-            self.0.changed.notified().await;
-            let produced: BTreeMap<StreamId, StreamInfo> = self
-                .registry()
-                .producers
-                .iter()
-                .map(|(&stream, there)| {
-                    (
-                        stream,
-                        StreamInfo {
-                            schema: there.schema,
-                        },
-                    )
-                })
-                .collect();
-            let gone = announced
-                .keys()
-                .filter(|stream| !produced.contains_key(stream));
-            let gone = gone.map(|&stream| LocalChange::RemoveStream(stream));
-            let new = produced
-                .iter()
-                .filter(|(stream, info)| announced.get(stream) != Some(info));
-            let new = new.map(|(&stream, &info)| LocalChange::SetStream(stream, info));
-            let changes: Vec<LocalChange> = gone.chain(new).collect();
-            for change in changes {
-                match self.0.discovery.change(change).await {
-                    Ok(()) => {}
-                    Err(DiscoveryError::ShuttingDown) => return,
-                    Err(error) => tracing::warn!(%error, "a stream cannot be announced"),
-                }
-            }
-            announced = produced;
-        }
     }
 
     pub(super) fn tasks(&self) -> &Tasks {

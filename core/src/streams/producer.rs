@@ -12,12 +12,13 @@ use bytes::Bytes;
 use futures_sink::Sink;
 use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::schema::Schema;
-use smalti_discovery::{PeerEntry, STREAMS_MAX};
+use smalti_discovery::{LocalChange, PeerEntry, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::{History, MessageType};
 use smalti_messaging::streams::producer::{Config, Event, Machine};
-use tokio::sync::{Semaphore, broadcast};
+use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
 
 use super::archive::{DataDir, Writing};
 use super::capacity::Capacity;
@@ -30,6 +31,7 @@ use super::roster::Stats;
 use super::shared::{Core, Handle, Queue, selects};
 use super::undelivered::UndeliveredSink;
 use super::{producer_worker, undelivered};
+use crate::discovery::Error as DiscoveryError;
 use crate::meters::Direction;
 use crate::runtime::Clock;
 use crate::task::events::{BACKLOG, Events};
@@ -50,7 +52,13 @@ const TOGETHER: usize = 256;
 /// flushing does nothing more. Messages of one handle arrive in the order in which they were sent.
 ///
 /// When the last handle is dropped or closed the producer ends: consumers are given some seconds to take what
-/// is queued, and the stream is no longer announced.
+/// is queued, and the stream is no longer announced. A new producer of the stream can be built
+/// immediately, also with the same durable history.
+///
+/// # Cancel safety
+/// If the future of `SinkExt::send` is dropped before it completes, the message is dropped and has
+/// not been sent. If the future of `SinkExt::close` is dropped after its first poll, the handle is
+/// closed and the queued messages are still delivered.
 pub struct Producer<D> {
     core: Arc<Core>,
     /// Keeps the producer from ending; `None` once this handle is closed.
@@ -103,10 +111,12 @@ impl<D: Datum> Producer<D> {
     ///
     /// For small messages this is several times as fast as to send them one by one. [`Consumer::recv_many`](super::Consumer::recv_many) is its other end.
     ///
-    /// Cancelled, it has sent the first ones, up to any message.
-    ///
     /// # Errors
     /// [`SendError`]. All messages before the one that could not be sent are sent, and none after it.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, a prefix of `messages` has been sent and the rest is dropped. The
+    /// producer remains usable.
     pub async fn send_many(
         &mut self,
         messages: impl IntoIterator<Item = D>,
@@ -550,6 +560,13 @@ impl Streams {
         let generation = registry.generations;
         registry.generations += 1;
         let stored = self.stored::<D>(history.as_ref(), &registry)?;
+        // The entry changes under the registry's lock, so that both change in the same order.
+        let change = LocalChange::SetStream(stream, StreamInfo { schema });
+        match self.0.discovery.change(change) {
+            Ok(()) => {}
+            Err(DiscoveryError::ShuttingDown) => return Err(ProducerError::ShuttingDown),
+            Err(_) => return Err(ProducerError::TooMany(registry.producers.len())),
+        }
         let message_type = message_type::<D>();
         // Late consumers get what is kept.
         let minimum = usize::from(history.is_none());
@@ -586,13 +603,14 @@ impl Streams {
             self.0.tasks.spawn("fold messages", folding);
         }
         if let (Some(archive), Some(name)) = (&core.archive, &stored) {
-            let turn = registry.histories.entry(name.clone());
+            let finished = CancellationToken::new();
             let writing = archive.clone().write(Writing {
                 fanout: core.fanout.clone(),
                 retire: core.retire.clone(),
                 message_type: message_type.clone(),
                 instance,
-                turn: turn.or_insert_with(|| Arc::new(Semaphore::new(1))).clone(),
+                predecessor: registry.histories.insert(name.clone(), finished.clone()),
+                _finished: finished.drop_guard(),
             });
             // It ends by itself, when all is on disk.
             self.0.tasks.spawn_until_done("write a history", writing);
@@ -633,7 +651,6 @@ impl Streams {
         };
         registry.producers.insert(stream, registered);
         drop(registry);
-        self.0.changed.notify_one();
         Ok(Producer::new(handle))
     }
 

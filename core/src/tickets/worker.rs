@@ -48,8 +48,8 @@ pub(crate) enum Event {
         mark: Mark,
         tickets: Option<Arc<[Bytes]>>,
     },
-    /// The latest catalog. The next one is not sent before this one is dealt with.
-    Catalog(Catalog, OwnedSemaphorePermit),
+    /// The catalog has changed. The permit limits the queue to one such event.
+    Catalog(OwnedSemaphorePermit),
 }
 
 /// A request that waits for the decision of a gate.
@@ -92,8 +92,8 @@ pub(crate) fn start(
     let turns = Arc::new(Semaphore::new(1));
     tasks.spawn("watch for tickets", async move {
         while let Ok(turn) = turns.clone().acquire_owned().await
-            && let Ok(catalog) = catalog.changed().await
-            && changed.send(Event::Catalog(catalog, turn)).is_ok()
+            && catalog.changed().await.is_ok()
+            && changed.send(Event::Catalog(turn)).is_ok()
         {}
     });
     Gates::new(events)
@@ -157,11 +157,14 @@ impl Host for Worker {
                 self.gates.remove(&gate)?.closed.cancel();
                 Input::Closed(gate)
             }
-            Event::Wanted(gate, peer) => Input::Wanted {
-                gate,
-                peer,
-                marks: self.catalog.get(&peer).map(Marks::of),
-            },
+            Event::Wanted(gate, peer) => {
+                // The request can overtake the notification of a ticket that was added before it.
+                if peer == self.discovery.local_id() {
+                    self.refresh_catalog();
+                }
+                let marks = self.catalog.get(&peer).map(Marks::of);
+                Input::Wanted { gate, peer, marks }
+            }
             Event::Awaited(waiter) => {
                 let wanted = Event::Wanted(waiter.gate, waiter.peer);
                 self.waiters.push(waiter);
@@ -179,14 +182,8 @@ impl Host for Worker {
                 mark,
                 tickets,
             },
-            Event::Catalog(catalog, _turn) => {
-                let before = std::mem::replace(&mut self.catalog, catalog);
-                for peer in self.catalog.touched_since(&before) {
-                    let marks = self.catalog.get(&peer).map(Marks::of);
-                    if marks != before.get(&peer).map(Marks::of) {
-                        self.follow_ups.push_back(Input::Marked { peer, marks });
-                    }
-                }
+            Event::Catalog(_turn) => {
+                self.refresh_catalog();
                 return self.follow_ups.pop_front();
             }
         })
@@ -248,6 +245,17 @@ impl Host for Worker {
 }
 
 impl Worker {
+    /// Reads the latest catalog, and queues an input for each peer whose tickets have changed.
+    fn refresh_catalog(&mut self) {
+        let before = std::mem::replace(&mut self.catalog, self.discovery.catalog());
+        for peer in self.catalog.touched_since(&before) {
+            let marks = self.catalog.get(&peer).map(Marks::of);
+            if marks != before.get(&peer).map(Marks::of) {
+                self.follow_ups.push_back(Input::Marked { peer, marks });
+            }
+        }
+    }
+
     /// Returns whether the peer of `waiter` is admitted, or `None` if that is not known yet.
     fn outcome(&self, waiter: &Waiter, machine: &Machine) -> Option<bool> {
         let gate = self.gates.get(&waiter.gate)?;
@@ -329,6 +337,11 @@ impl Worker {
         };
         let holder = Holder::new(entry, self.tasks.runtime().wall());
         let judged = judge.validators.iter().map(|validator| {
+            // The state machine's copy of this node's own tickets can be out of date.
+            if peer == self.discovery.local_id() {
+                let own = self.discovery.wallet().shown_to(&peer, validator.class());
+                return best(&**validator, &own, &holder);
+            }
             let shown = tickets.get(&validator.class());
             best(&**validator, shown.map_or(&[], |it| &**it), &holder)
         });

@@ -21,7 +21,7 @@
 //! // A node brings its token,
 //! let builder = JwtTicketBuilder::new(key).issuer("ops").audience("shop");
 //! let ticket = builder.expires_in(Duration::from_secs(3_600)).build(&network.local().id());
-//! network.discovery().add_ticket(ticket).await?;
+//! network.discovery().add_ticket(ticket)?;
 //!
 //! // and another one asks for it.
 //! let jwt = Jwt::with_keys(&keys).allow_issuer("ops").allow_audience("shop");

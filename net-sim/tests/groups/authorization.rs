@@ -40,9 +40,9 @@ impl TicketValidator for Staff {
     }
 }
 
-async fn add_ticket(network: &Network) -> AppResult {
+fn add_ticket(network: &Network) -> AppResult {
     let ticket = Ticket::new(Staff.class(), vec![1]);
-    Ok(network.discovery().add_ticket(ticket).await?)
+    Ok(network.discovery().add_ticket(ticket)?)
 }
 
 fn closed(builder: NetworkBuilder) -> NetworkBuilder {
@@ -61,7 +61,7 @@ fn protected() -> CollectionConfig {
 }
 
 async fn member(network: Network) -> AppResult {
-    add_ticket(&network).await?;
+    add_ticket(&network)?;
     let map = Map::<u8, u8>::builder(&network, "prices")
         .with_config(protected())
         .online_writer()
@@ -89,14 +89,14 @@ fn every_command_requires_all_proofs_of_a_writer() {
         sleep(secs(60)).await;
         let group = group_of(&network, a).await;
         let credentials = |config: CollectionConfig| config.credentials("prices", group);
-        add_ticket(&network).await?;
+        add_ticket(&network)?;
         let backup = network.backup(a, credentials(protected()), |_| {}).await?;
         network
             .restore(a, credentials(protected()), &backup, |_| {})
             .await?;
 
         let ticket = Ticket::new(Staff.class(), vec![1]);
-        network.discovery().remove_ticket(&ticket).await?;
+        network.discovery().remove_ticket(&ticket);
         sleep(secs(5)).await;
         let reader = || durable().with_secret(KEY);
         for (credentials, why) in [
@@ -132,7 +132,7 @@ fn every_command_requires_all_proofs_of_a_writer() {
         }
 
         // A writer that has joined the group passes only the id.
-        add_ticket(&network).await?;
+        add_ticket(&network)?;
         let map = Map::<u8, u8>::builder(&network, "prices")
             .with_config(protected())
             .online_writer()
@@ -159,7 +159,7 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
             std::future::pending().await
         })
         .service_with("reader", closed, async |network: Network| {
-            add_ticket(&network).await?;
+            add_ticket(&network)?;
             let config = durable().with_secret(KEY);
             let config = config.with_write_verifier(WRITE_KEY.verifier());
             let _map = Map::<u8, u8>::builder(&network, "prices")
@@ -170,7 +170,7 @@ fn a_node_without_a_ticket_or_the_write_key_exchanges_no_backup() {
         });
     let [a, no_ticket, reader] = ["a", "no-ticket", "reader"].map(|it| simulation.peer_id(it));
     let operator = move |network: Network| async move {
-        add_ticket(&network).await?;
+        add_ticket(&network)?;
         let group = group_of(&network, no_ticket).await;
         let credentials = protected().credentials("prices", group);
         let backup = network.backup(a, &credentials, |_| {}).await?;
@@ -238,7 +238,7 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
             simulation = simulation.host_with(name, closed, move |network| {
                 let is_deleted = is_deleted.clone();
                 async move {
-                    add_ticket(&network).await?;
+                    add_ticket(&network)?;
                     sleep(secs(90)).await;
                     let config = durable().require_ticket(Staff);
                     let map = Map::<u8, u8>::builder(&network, "prices")
@@ -270,7 +270,7 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
             .host_with("operator", closed, move |network| {
                 let is_deleted = is_deleted.clone();
                 async move {
-                    add_ticket(&network).await?;
+                    add_ticket(&network)?;
                     sleep(secs(300)).await;
                     let credentials = durable().credentials("prices", group_of(&network, b).await);
                     is_deleted.set(true);

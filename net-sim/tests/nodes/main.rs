@@ -1,5 +1,8 @@
 //! Whole nodes under simulated faults: how they find each other, their streams, and who holds a lease.
 
+#[path = "../common/cancel.rs"]
+mod cancel;
+mod cancellation;
 mod declarations;
 mod first_contact;
 mod functions;
@@ -7,6 +10,7 @@ mod leases;
 #[path = "../common/log.rs"]
 mod log;
 mod nearby;
+mod own_entry;
 mod restarts;
 mod stalled_peers;
 mod stream_close;

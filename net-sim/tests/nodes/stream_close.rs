@@ -44,8 +44,9 @@ async fn receive(node: Network, messages: Range<u64>) -> AppResult {
 
 #[test]
 fn a_message_sent_just_before_close_arrives() {
-    check(|simulation| {
-        simulation
+    smalti_sim::check(200, |seed| {
+        Simulation::new(seed)
+            .without_tokio_timers()
             .host("producer", |node| async move {
                 send_and_close(&node, 1, 0).await
             })

@@ -30,7 +30,7 @@ async fn produce(network: Network, better_after: Option<Duration>) -> AppResult 
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
             // Fails only where the node has ended.
-            let _ = discovery.add_tags(Tag::from(BETTER)).await;
+            let _ = discovery.add_tags(Tag::from(BETTER));
         });
     }
     loop {

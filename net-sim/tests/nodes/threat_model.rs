@@ -55,10 +55,10 @@ impl TicketValidator for Staff {
     }
 }
 
-async fn add_ticket(network: &Network, lifetime: Duration) -> AppResult {
+fn add_ticket(network: &Network, lifetime: Duration) -> AppResult {
     let until = (network.clock().wall() + lifetime).as_micros();
     let ticket = Ticket::new(Staff.class(), until.to_le_bytes().to_vec());
-    Ok(network.discovery().add_ticket(ticket).await?)
+    Ok(network.discovery().add_ticket(ticket)?)
 }
 
 fn write_key() -> WriteKey {
@@ -130,7 +130,7 @@ type Shared = Rc<RefCell<Board>>;
 
 /// A node that only holds the collection, and names no operators.
 async fn replica(network: Network) -> AppResult {
-    add_ticket(&network, FOREVER).await?;
+    add_ticket(&network, FOREVER)?;
     let config = Party::named("Writer").config().require_ticket(Staff);
     let _prices = Map::<u8, u8>::builder(&network, PRICES)
         .with_config(config)
@@ -141,7 +141,7 @@ async fn replica(network: Network) -> AppResult {
 
 /// A node that offers everything, and names its operators.
 async fn server(network: Network, board: Shared) -> AppResult {
-    add_ticket(&network, FOREVER).await?;
+    add_ticket(&network, FOREVER)?;
     let config = || Party::named("Writer").config().require_ticket(Staff);
     let prices = Map::<u8, u8>::builder(&network, PRICES)
         .with_config(config())
@@ -315,7 +315,7 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
         let (board, operations) = (of_party.clone(), operations.clone());
         async move {
             if let Some(lifetime) = party.ticket_lifetime {
-                add_ticket(&network, lifetime).await?;
+                add_ticket(&network, lifetime)?;
             }
             until(|| board.borrow().prices.is_some()).await?;
             sleep(PATIENCE).await;
@@ -391,7 +391,7 @@ fn writer_cannot_delete_after_its_ticket_has_expired() {
     Simulation::new(1)
         .service("replica", replica)
         .host("writer", |network| async move {
-            add_ticket(&network, PATIENCE).await?;
+            add_ticket(&network, PATIENCE)?;
             let config = Party::named("Writer").config().require_ticket(Staff);
             let prices = Map::<u8, u8>::builder(&network, PRICES)
                 .with_config(config)

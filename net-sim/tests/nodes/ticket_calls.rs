@@ -33,16 +33,16 @@ const fn secs(seconds: u64) -> Duration {
 }
 
 /// Adds a ticket with a lifetime in seconds. A lifetime of zero adds no ticket.
-async fn add_ticket(network: &Network, lifetime: u64) -> AppResult {
+fn add_ticket(network: &Network, lifetime: u64) -> AppResult {
     if lifetime > 0 {
         let ticket = pass(network, network.local().id(), secs(lifetime));
-        network.discovery().add_ticket(ticket).await?;
+        network.discovery().add_ticket(ticket)?;
     }
     Ok(())
 }
 
 async fn produce<S: StreamProducer<Datum = u64>>(network: Network, lifetime: u64) -> AppResult {
-    add_ticket(&network, lifetime).await?;
+    add_ticket(&network, lifetime)?;
     let mut producer = S::producer(&network).build()?;
     loop {
         producer.send(1).await?;
@@ -54,7 +54,7 @@ async fn serve<F>(network: Network, lifetime: u64) -> AppResult
 where
     F: FunctionDef<Request = u64, Reply = u64>,
 {
-    add_ticket(&network, lifetime).await?;
+    add_ticket(&network, lifetime)?;
     let clock = network.clock();
     let _handler = F::handler(&network).serve(move |seconds, _| {
         let clock = clock.clone();
@@ -75,7 +75,7 @@ where
         Simulation::new(seed)
             .service("producer", move |network| produce::<P>(network, producer))
             .host("consumer", move |network| async move {
-                add_ticket(&network, consumer).await?;
+                add_ticket(&network, consumer)?;
                 let mut numbers = C::consumer(&network).build()?;
                 let received = network.clock().timeout(secs(15), numbers.recv()).await;
                 assert_eq!(received.is_some(), is_delivered);
@@ -104,7 +104,7 @@ where
         Simulation::new(seed)
             .service("handler", move |network| serve::<F>(network, handler))
             .host("caller", move |network| async move {
-                add_ticket(&network, caller).await?;
+                add_ticket(&network, caller)?;
                 let result = F::caller(&network).build().call(0).await;
                 assert_eq!(result.as_ref().err(), error);
                 Ok(())
@@ -139,7 +139,7 @@ fn a_handler_without_a_ticket_receives_no_calls_and_no_jobs() {
                 serve::<Guarded>(network, FOREVER).await
             })
             .host("caller", |network| async move {
-                add_ticket(&network, FOREVER).await?;
+                add_ticket(&network, FOREVER)?;
                 let caller = Guarded::caller(&network).build();
                 assert!(
                     network
@@ -175,12 +175,12 @@ fn a_call_uses_a_ticket_that_was_just_added() {
                 let rejected = Err(CallError::Rejected(Refusal::Rejected));
                 caller.available().await;
                 assert_eq!(caller.call(0).await, rejected);
-                add_ticket(&network, 5).await?;
+                add_ticket(&network, 5)?;
                 assert_eq!(caller.call(0).await, Ok(0), "after a rejection");
 
                 clock.sleep(secs(6)).await;
                 assert_eq!(caller.call(0).await, rejected);
-                add_ticket(&network, 5).await?;
+                add_ticket(&network, 5)?;
                 let added = clock.now();
                 assert_eq!(caller.call(0).await, Ok(0), "after an expiry");
 
@@ -189,18 +189,18 @@ fn a_call_uses_a_ticket_that_was_just_added() {
                 clock
                     .sleep_until(added + Duration::from_millis(4_300))
                     .await;
-                discovery.add_ticket(Ticket::new(PASS, "invalid")).await?;
+                discovery.add_ticket(Ticket::new(PASS, "invalid"))?;
                 clock.sleep(Duration::from_millis(500)).await;
-                add_ticket(&network, FOREVER).await?;
+                add_ticket(&network, FOREVER)?;
                 assert_eq!(caller.call(2).await, Ok(0), "just before an expiry");
 
                 // The handler backs off from a node that withholds its tickets.
-                discovery.remove_tickets_of(PASS).await?;
+                discovery.remove_tickets_of(PASS);
                 let hidden = pass(&network, network.local().id(), secs(FOREVER));
-                discovery.add_ticket_for(hidden, |_| false).await?;
+                discovery.add_ticket_for(hidden, |_| false)?;
                 clock.sleep(secs(100)).await;
                 assert_eq!(caller.call(0).await, rejected);
-                add_ticket(&network, FOREVER).await?;
+                add_ticket(&network, FOREVER)?;
                 assert_eq!(caller.call(0).await, Ok(0), "during a backoff");
                 Ok(())
             })
@@ -217,7 +217,7 @@ fn a_subscription_uses_a_ticket_that_was_just_added() {
                 let mut events = refused.events();
                 while !matches!(events.recv().await?, Some(ConsumerEvent::Refused { .. })) {}
                 drop(refused);
-                add_ticket(&network, FOREVER).await?;
+                add_ticket(&network, FOREVER)?;
                 let consumer = Open::consumer(&network).build()?;
                 let first = consumer.events().recv().await?;
                 assert!(
@@ -241,7 +241,7 @@ fn expiry_cancels_a_call_with_several_replies_on_both_sides() {
         check(5, |seed| {
             Simulation::new(seed)
                 .host("handler", move |network| async move {
-                    add_ticket(&network, expiries.0).await?;
+                    add_ticket(&network, expiries.0)?;
                     let (clock, calls) = (network.clock(), Arc::new(()));
                     let running = Arc::downgrade(&calls);
                     let _handler = Guarded::handler(&network).serve_many(move |_, _| {
@@ -257,7 +257,7 @@ fn expiry_cancels_a_call_with_several_replies_on_both_sides() {
                     Ok(())
                 })
                 .host("caller", move |network| async move {
-                    add_ticket(&network, expiries.1).await?;
+                    add_ticket(&network, expiries.1)?;
                     let caller = Guarded::caller(&network).with_timeout(secs(600)).build();
                     let mut replies = caller.stream(0).await?;
                     let mut count = 0;
@@ -283,7 +283,7 @@ fn expiry_fails_a_single_call_even_if_the_function_runs_to_the_end() {
         check(3, |seed| {
             Simulation::new(seed)
                 .host("handler", move |network| async move {
-                    add_ticket(&network, expiries.0).await?;
+                    add_ticket(&network, expiries.0)?;
                     let clock = network.clock();
                     let (finished, mut count) = smalti_core::watch::channel(0);
                     let _handler = Guarded::handler(&network).to_the_end().serve(move |_, _| {
@@ -298,7 +298,7 @@ fn expiry_fails_a_single_call_even_if_the_function_runs_to_the_end() {
                     Ok(())
                 })
                 .host("caller", move |network| async move {
-                    add_ticket(&network, expiries.1).await?;
+                    add_ticket(&network, expiries.1)?;
                     let caller = Guarded::caller(&network).with_timeout(secs(600)).build();
                     let keyed = caller.with_key([1; 16]);
                     let results = futures_util::future::join(caller.call(0), keyed.call(0)).await;
@@ -320,7 +320,7 @@ fn an_idempotent_call_is_retried_if_the_ticket_of_its_handler_expires() {
                 serve::<Retried>(network, FOREVER).await
             })
             .host("caller", |network| async move {
-                add_ticket(&network, FOREVER).await?;
+                add_ticket(&network, FOREVER)?;
                 let caller = Retried::caller(&network).with_timeout(secs(600)).build();
                 assert_eq!(caller.call(30).await, Ok(FOREVER));
                 Ok(())

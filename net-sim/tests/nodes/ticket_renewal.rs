@@ -157,7 +157,7 @@ fn renewal_discards_expired_tickets_and_removal_includes_predecessors() {
             network.discovery().renew_ticket(fetch).await?;
             network.clock().sleep(secs(105)).await;
             let newest = newest.borrow().clone().ok_or("no ticket was issued")?;
-            network.discovery().remove_ticket(&newest).await?;
+            network.discovery().remove_ticket(&newest);
             pending().await
         })
         .host("observer", move |network| async move {

@@ -69,7 +69,7 @@ fn a_stream_is_for_those_whose_ticket_is_their_own() {
             .host("guest", move |network| async move {
                 let life = Duration::from_secs(9_999);
                 let own = pass(&network, network.local().id(), life);
-                network.discovery().add_ticket(own).await?;
+                network.discovery().add_ticket(own)?;
                 let mut consumer = network.streams().consume::<u64>();
                 consumer.recv().await.ok_or("the node has ended")?;
                 Ok(())
@@ -80,11 +80,11 @@ fn a_stream_is_for_those_whose_ticket_is_their_own() {
                 while !matches!(events.recv().await?, Some(ConsumerEvent::Refused { .. })) {}
                 // The ticket of another, as it could have been copied.
                 let stolen = pass(&network, guest, Duration::from_secs(9_999));
-                network.discovery().add_ticket(stolen).await?;
+                network.discovery().add_ticket(stolen)?;
                 network.clock().sleep(Duration::from_secs(20)).await;
                 assert!(consumer.try_recv().is_err(), "a copied ticket lets in");
                 let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
-                network.discovery().add_ticket(own).await?;
+                network.discovery().add_ticket(own)?;
                 consumer.recv().await.ok_or("the node has ended")?;
                 Ok(())
             })
@@ -114,9 +114,9 @@ fn a_ticket_that_is_renewed_disconnects_nobody_and_one_that_expires_does() {
                 }
                 let subscribed = events.recv().await?;
                 assert!(matches!(subscribed, Some(ConsumerEvent::Subscribed { .. })));
-                network.discovery().remove_tickets_of(PASS).await?;
+                network.discovery().remove_tickets_of(PASS);
                 let last = pass(&network, local, Duration::from_secs(5));
-                network.discovery().add_ticket(last).await?;
+                network.discovery().add_ticket(last)?;
                 let ended = events.recv().await?;
                 assert!(
                     matches!(ended, Some(ConsumerEvent::Unsubscribed { .. })),
@@ -134,7 +134,7 @@ fn a_member_without_a_ticket_is_not_brought_in_by_another() {
         let strict = |network: Network| async move {
             let local = network.local().id();
             let own = pass(&network, local, Duration::from_secs(9_999));
-            network.discovery().add_ticket(own).await?;
+            network.discovery().add_ticket(own)?;
             let said = open(&network).await?;
             said.insert(local.short(), 1).await?;
             network.clock().sleep(Duration::from_secs(60)).await;
@@ -148,7 +148,7 @@ fn a_member_without_a_ticket_is_not_brought_in_by_another() {
             // It only reads, so that it never leads.
             .service("lax", |network| async move {
                 let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
-                network.discovery().add_ticket(own).await?;
+                network.discovery().add_ticket(own)?;
                 let said = Map::<String, u32>::reader(&network, SAID).await?;
                 std::future::pending::<()>().await;
                 drop(said);
@@ -208,7 +208,7 @@ fn a_collection_is_kept_by_those_that_have_tickets() {
             network.clock().sleep(Duration::from_secs(60)).await;
             assert!(said.view().is_empty(), "the collection is open to all");
             let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
-            network.discovery().add_ticket(own).await?;
+            network.discovery().add_ticket(own)?;
             said.insert("late".to_owned(), 1).await?;
             Ok(())
         })

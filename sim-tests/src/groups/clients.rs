@@ -35,9 +35,6 @@ const KEYS: u64 = 3;
 /// How often a host that has come to rest shows what it has.
 const SHOWS_EVERY: Duration = Duration::from_millis(500);
 
-/// How often it is tried to join again where the group has stopped.
-const JOINS_AGAIN: u32 = 20;
-
 /// What a run asks of its group.
 #[derive(Clone, Debug)]
 pub(super) struct Setting {
@@ -261,20 +258,13 @@ impl Clients {
 
     /// What a failed disk holds is not known, so the group must not be joined again in the same life.
     async fn join_again(&self, host: usize, network: &Network) {
-        for _ in 0..JOINS_AGAIN {
-            match self.join(network).await {
-                Err(JoinError::Storage { .. }) => return self.findings.reach(rare::REFUSED),
-                // It is just about to end.
-                Err(JoinError::AlreadyJoined(_)) => sleep(Duration::from_millis(10)).await,
-                other => {
-                    let cause = format!("host {host} joined again on a failed disk: {other:?}");
-                    return self.record().fail(cause);
-                }
+        match self.join(network).await {
+            Err(JoinError::Storage { .. }) => self.findings.reach(rare::REFUSED),
+            other => {
+                let cause = format!("host {host} joined again on a failed disk: {other:?}");
+                self.record().fail(cause);
             }
         }
-        self.record().fail(format!(
-            "the group has stopped on host {host} and does not end"
-        ));
     }
 
     /// Waits to be started again.

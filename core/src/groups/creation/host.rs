@@ -299,7 +299,7 @@ impl driver::Host for Host {
             Output::Reply(peer, it) => self.send((peer, Role::Registrar), Message::Reply(it)),
             Output::CloseSession(peer) => drop(self.links.remove(&(peer, Role::Registrar))),
             Output::Advertise(is_unlisted) => {
-                unlisted::advertise(&self.tasks, &self.discovery, is_unlisted);
+                unlisted::advertise(&self.discovery, is_unlisted);
             }
             Output::Save(stored) => {
                 if let Some(disk) = self.disk.clone() {

@@ -32,7 +32,7 @@ pub(super) fn start(
     creation: Creation,
 ) {
     if is_unlisted {
-        advertise(tasks, discovery, true);
+        advertise(discovery, true);
     }
     let search = nearby
         .as_ref()
@@ -56,16 +56,13 @@ pub(super) fn start(
     });
 }
 
-pub(super) fn advertise(tasks: &Tasks, discovery: &Discovery, is_unlisted: bool) {
+pub(super) fn advertise(discovery: &Discovery, is_unlisted: bool) {
     let change = match is_unlisted {
         true => LocalChange::SetExtension(EXTENSION, Bytes::new()),
         false => LocalChange::RemoveExtension(EXTENSION),
     };
-    let discovery = discovery.clone();
-    tasks.spawn("advertise the bootstrap list", async move {
-        // Fails only if the node shuts down.
-        let _ = discovery.change(change).await;
-    });
+    // Fails only if the node shuts down.
+    let _ = discovery.change(change);
 }
 
 /// Joins the network of `found`, unless the catalog already lists that node.

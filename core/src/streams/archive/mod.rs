@@ -21,8 +21,8 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::{Follower, Found, History, Index, MessageType};
-use tokio::sync::{Notify, Semaphore};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::Notify;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::files::Files;
 pub(super) use self::reading::Reader;
@@ -95,8 +95,10 @@ pub(super) struct Writing {
     pub(super) retire: CancellationToken,
     pub(super) message_type: MessageType,
     pub(super) instance: ProducerInstance,
-    /// One at a time writes under a name.
-    pub(super) turn: Arc<Semaphore>,
+    /// Cancelled when the previous producer with this history has finished writing.
+    pub(super) predecessor: Option<CancellationToken>,
+    /// Lets the next producer with this history start writing when it is dropped.
+    pub(super) _finished: DropGuard,
 }
 
 impl Archive {
@@ -178,8 +180,10 @@ impl Archive {
 
     /// Writes what the producer sends until it has ended and all is durable. Whatever fails is tried again: until then messages wait in memory.
     pub(super) async fn write(self: Arc<Self>, writing: Writing) {
-        // A former producer may still be writing under the name. The semaphore is never closed.
-        let _turn = writing.turn.clone().acquire_owned().await;
+        // Producers write in the order of their creation, whichever task is polled first.
+        if let Some(predecessor) = &writing.predecessor {
+            predecessor.cancelled().await;
+        }
         let mut files: Option<Files> = None;
         let (mut begun, mut is_failing, mut ended) = (Instant::ZERO, false, None);
         loop {

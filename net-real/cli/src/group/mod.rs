@@ -50,7 +50,7 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
         for ticket in &credentials.tickets {
             let added = observer.network().discovery().add_ticket(ticket.clone());
             let failed = |error| Failure::Impossible(format!("failed to add a ticket: {error}"));
-            added.await.map_err(failed)?;
+            added.map_err(failed)?;
         }
         let target = Target::find(observer, &group, &credentials).await?;
         if let Action::Backup(file) | Action::Restore(file) = &action {

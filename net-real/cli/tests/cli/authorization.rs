@@ -105,7 +105,7 @@ async fn a_command_names_the_missing_key() {
 async fn a_false_leader_receives_no_backup() {
     let (owner, impostor) = (node().build().await.unwrap(), node().build().await.unwrap());
     let own = ticket(owner.local().id());
-    owner.discovery().add_ticket(own).await.unwrap();
+    owner.discovery().add_ticket(own).unwrap();
     let config = CollectionConfig::default().require_ticket(staff());
     let real = Map::<u8, u8>::builder(&owner, "prices")
         .with_config(config)
@@ -183,7 +183,7 @@ async fn delete_frees_a_group_whose_creator_had_no_ticket_and_is_gone() {
     guest.shutdown().await;
 
     let own = ticket(member.local().id());
-    member.discovery().add_ticket(own).await.unwrap();
+    member.discovery().add_ticket(own).unwrap();
     let map = Map::<u8, u8>::builder(&member, "prices")
         .with_config(config.require_ticket(staff()))
         .writer();

@@ -170,10 +170,10 @@ async fn predicates_decide_on_both_sides_and_follow_the_entries() {
         }
     };
     assert_eq!(soon("refusal", refused).await, Refusal::Rejected);
-    b.discovery().add_tags(red).await.unwrap();
+    b.discovery().add_tags(red).unwrap();
     let tagged = producer.when().subscribed().with_tags(red);
     soon("subscription", tagged).await;
-    b.discovery().remove_tags(red).await.unwrap();
+    b.discovery().remove_tags(red);
     soon("rejection", producer.when().unsubscribed()).await;
     let rejected = async {
         loop {
@@ -184,9 +184,9 @@ async fn predicates_decide_on_both_sides_and_follow_the_entries() {
     };
     let rejected = soon("code", rejected).await;
     assert_eq!(rejected, Some(network::CloseCode::STREAM_REJECTED));
-    b.discovery().add_tags(red).await.unwrap();
+    b.discovery().add_tags(red).unwrap();
     soon("subscription", producer.when().subscribed()).await;
-    a.discovery().remove_tags(Tag::from("first")).await.unwrap();
+    a.discovery().remove_tags(Tag::from("first"));
     soon("no longer wanted", producer.when().unsubscribed()).await;
 }
 

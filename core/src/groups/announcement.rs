@@ -1,0 +1,40 @@
+//! Lists a group in the node's catalog entry.
+
+use smalti_base::id::GroupId;
+use smalti_consensus::Generation;
+use smalti_discovery::{GroupInfo, LocalChange};
+
+use crate::discovery::{Discovery, Error};
+
+/// Lists a group in the node's entry until it is dropped.
+pub(super) struct Announcement {
+    discovery: Discovery,
+    group: GroupId,
+}
+
+impl Announcement {
+    /// Lists `group` without a generation.
+    pub(super) fn new(discovery: Discovery, group: GroupId) -> Result<Self, Error> {
+        discovery.change(LocalChange::SetGroup(group, GroupInfo { generation: None }))?;
+        Ok(Self { discovery, group })
+    }
+
+    /// Sets the generation whose log this node holds.
+    pub(super) fn set(&self, generation: Option<Generation>) {
+        let generation = generation.map(|it| it.0);
+        let change = LocalChange::SetGroup(self.group, GroupInfo { generation });
+        match self.discovery.change(change) {
+            Ok(()) | Err(Error::ShuttingDown) => {}
+            Err(error) => {
+                tracing::warn!(group = %self.group.short(), %error, "failed to announce group");
+            }
+        }
+    }
+}
+
+impl Drop for Announcement {
+    fn drop(&mut self) {
+        self.discovery
+            .withdraw(LocalChange::RemoveGroup(self.group));
+    }
+}
