@@ -4,6 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti::collections::Stopped;
 use smalti::collections::{CollectionConfig, Vec as List, VecWriter, WriteError};
 use smalti::leases::{Lease, LeaseConfig, Leases};
 use smalti::{Network, PeerId, StoreId};
@@ -77,12 +78,12 @@ impl Chat {
     }
 
     /// Completes when somebody has said something, has come or has gone since this was called.
-    pub(crate) fn changed(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn changed(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
         let (messages, users) = (self.messages.when().updated(), self.users.updated());
         async {
             smalti::select! {
-                _ = messages => (),
-                _ = users => (),
+                updated = messages => updated,
+                updated = users => updated,
             }
         }
     }

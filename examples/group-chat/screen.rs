@@ -51,7 +51,10 @@ impl Screen {
             self.terminal
                 .draw(|frame| draw(frame, chat, room, input, notice.as_deref()))?;
             let event = smalti::select! {
-                () = changed => continue,
+                changed = changed => {
+                    changed?;
+                    continue;
+                },
                 event = self.events.recv() => event.ok_or("the keyboard cannot be read")??,
             };
             if let Event::Key(key) = event

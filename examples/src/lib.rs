@@ -26,4 +26,5 @@ pages! {
     Reach "docs/src/reach.md"
     SimulatedDeployments "docs/src/simulated-deployments.md"
     Tutorial "docs/src/tutorial.md"
+    Waiting "docs/src/waiting.md"
 }

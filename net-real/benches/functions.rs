@@ -137,7 +137,7 @@ async fn calls() -> f64 {
     let caller = node().with_bootstrap(server.local().addr()).build().await;
     let caller = caller.expect("a node starts on loopback");
     let echo = Echo::caller(&caller).build();
-    echo.available().await;
+    echo.available().await.expect("still running");
     let cost = cost(CALLS, || async {
         let reply = echo.call(Raw::from(REQUEST.to_vec())).await;
         assert_eq!(reply.expect("it is served").len(), REQUEST.len());
@@ -210,7 +210,9 @@ async fn flood() {
         Echo::caller(&caller).build(),
         Store::caller(&caller).build(),
     );
-    futures_util::future::join(echo.available(), store.available()).await;
+    futures_util::future::try_join(echo.available(), store.available())
+        .await
+        .expect("still running");
     let latency = async || {
         let mut times = Vec::new();
         for _ in 0..2_000 {
@@ -279,7 +281,7 @@ async fn slow() -> [Duration; 2] {
     let all_there = all.wait_for(|catalog| catalog.peers_count() >= 8).await;
     all_there.expect("the node runs");
     let work = Work::caller(&caller).build();
-    work.available().await;
+    work.available().await.expect("still running");
     let measure = async || {
         let calls = stream::iter(0..20_000).map(async |request| {
             let begun = Instant::now();

@@ -71,7 +71,7 @@ fn measure(are_served: bool) -> (f64, f64) {
 
         let mut producer = from.streams().produce::<Raw>();
         let mut consumer = to.streams().consume::<Raw>();
-        producer.when().subscribed().await;
+        producer.when().subscribed().await.expect("still running");
         let before = processor_time();
         let reading = tokio::spawn(async move {
             for _ in 0..MESSAGES {
@@ -91,7 +91,7 @@ fn measure(are_served: bool) -> (f64, f64) {
 
         let groups = [join(&from).await, join(&to).await];
         for group in &groups {
-            group.when().online().await;
+            group.when().online().await.expect("still running");
         }
         let leader = groups.iter().find(|group| group.is_leader());
         let leader = leader.expect("one of the two leads");

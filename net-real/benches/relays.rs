@@ -84,7 +84,7 @@ async fn measure(way: Way) {
         node(&relay, routers).await,
     );
     let (mut there, mut at_b) = (a.streams().produce::<Raw>(), b.streams().consume::<Raw>());
-    there.when().subscribed().await;
+    there.when().subscribed().await.expect("still running");
     if way == Way::Found {
         *lets.lock().expect("nobody panics") = Lets::Answers;
         while !matches!(a.way_to(b.local().id()), Some(WayTo::At(_))) {
@@ -116,7 +116,7 @@ async fn measure(way: Way) {
     let megabytes = (MESSAGES * MESSAGE_LEN) as f64 / 1e6;
 
     let (mut back, mut at_a) = (b.streams().produce::<u32>(), a.streams().consume::<u32>());
-    back.when().subscribed().await;
+    back.when().subscribed().await.expect("still running");
     let mut times = Vec::with_capacity(ECHOES);
     for number in 0..ECHOES as u32 {
         let asked = Instant::now();

@@ -148,7 +148,7 @@ async fn messages<Received: Datum>(what: &str) -> Duration {
         .with_stream_id("orders")
         .build()
         .expect("it is new");
-    producer.when().subscribed().await;
+    producer.when().subscribed().await.expect("still running");
     let text = "x".repeat(len);
     let before = processor_time();
     let receiving = tokio::spawn(async move {
@@ -192,13 +192,13 @@ async fn join<C: Serialize + DeserializeOwned + Send + Sync + 'static>(
 
 async fn old_member(bootstrap: Network) -> Joined {
     let (network, group) = join(Some(&bootstrap), |add: old::Add| add.amount).await;
-    group.when().online().await;
+    group.when().online().await.expect("still running");
     (network, Box::new(group))
 }
 
 async fn new_member(bootstrap: Network) -> Joined {
     let (network, group) = join(Some(&bootstrap), |add: new::Add| add.amount).await;
-    group.when().online().await;
+    group.when().online().await.expect("still running");
     (network, Box::new(group))
 }
 

@@ -52,20 +52,20 @@ async fn follow(network: &Network) {
     let mut events = network.discovery().events();
     loop {
         match events.recv().await {
-            Ok(Some(Event::PeerDiscovered(entry))) => {
+            Some(Ok(Event::PeerDiscovered(entry))) => {
                 let (id, addresses) = (entry.id(), entry.addresses());
                 tracing::info!(peer = %id.short(), %id, ?addresses, "peer joined");
             }
-            Ok(Some(Event::PeerDeparted(peer))) => {
+            Some(Ok(Event::PeerDeparted(peer))) => {
                 tracing::info!(peer = %peer.short(), "peer left");
             }
-            Ok(Some(Event::DuplicateIdentity { addresses, .. })) => tracing::error!(
+            Some(Ok(Event::DuplicateIdentity { addresses, .. })) => tracing::error!(
                 ?addresses,
                 "another running node has the same secret key: stop one of the two"
             ),
-            Ok(Some(_)) => {}
-            Ok(None) => return,
-            Err(lagged) => tracing::warn!("{lagged}"),
+            Some(Ok(_)) => {}
+            None => return,
+            Some(Err(lagged)) => tracing::warn!("{lagged}"),
         }
     }
 }

@@ -118,7 +118,7 @@ async fn stream(network: &Network, number: usize, board: &Board) -> AppResult {
         let mut producer = streams.producer::<u64>().with_stream_id(&*id).build()?;
         board.stream.update(|count| count + 1);
         loop {
-            producer.when().subscribed().await;
+            producer.when().subscribed().await?;
             producer.send(7).await?;
             network.clock().sleep(PACE).await;
         }

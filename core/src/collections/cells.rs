@@ -2,10 +2,10 @@
 
 use smalti_collections::{AnyValue, CellOperation, Expected, OnceOperation, Value};
 
-use super::error::OpenError;
 use super::handle::{Reader, Writer};
 use super::roles::{exchanges, roles, writes};
 use crate::collections::kinds::{Cell, Once};
+use crate::groups::Stopped;
 
 /// Reads a [`Cell`].
 pub type CellReader<T> = Reader<Cell<T>>;
@@ -94,22 +94,20 @@ impl<T: Value> Reader<Once<T>> {
         self.view().is_empty()
     }
 
-    /// The value, as soon as it is written. Cancellation safe.
+    /// Waits until the value is written, and returns it.
     ///
     /// # Errors
-    /// Where the collection stops on this node before.
-    pub async fn await_value(&self) -> Result<T, OpenError> {
-        // One for all looks: from where there are no changes from the beginning on, each new one would at once be told so.
-        let mut changes = self.changes(None);
+    /// Returns [`Stopped`] if the collection stops on this node before it has a value.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn await_value(&self) -> Result<T, Stopped> {
+        let mut updated = self.when().updated();
         loop {
             if let Some(value) = self.read() {
                 return Ok(value);
             }
-            // Whatever it tells, there is something new to be read; or the collection has stopped, and is never online
-            // again.
-            if changes.next().await.is_none() {
-                self.online().await?;
-            }
+            (&mut updated).await?;
         }
     }
 }

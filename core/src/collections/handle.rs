@@ -175,9 +175,7 @@ impl<C: Collection> Reader<C> {
     ///                 println!("{} stays at {}, not {}", conflict.key, conflict.present, conflict.discarded);
     ///             }
     ///         }
-    ///         if !next.await {
-    ///             return Ok(());
-    ///         }
+    ///         next.await?;
     ///     }
     /// }
     /// ```
@@ -249,12 +247,17 @@ impl<C: Collection> Writer<C> {
     /// same by time.
     ///
     /// ```
-    /// use smalti_core::collections::{Map, Writer};
+    /// use smalti_core::collections::{Map, Stopped, Writer};
     ///
-    /// async fn on_demand(prices: &Writer<Map<String, u64>>, are_gone: impl Fn(&[smalti_core::id::PeerId]) -> bool) {
-    ///     if prices.when().quorum_lost().await && prices.missing_writers().is_some_and(|missing| are_gone(&missing)) {
+    /// async fn on_demand(
+    ///     prices: &Writer<Map<String, u64>>,
+    ///     are_gone: impl Fn(&[smalti_core::id::PeerId]) -> bool,
+    /// ) -> Result<(), Stopped> {
+    ///     prices.when().quorum_lost().await?;
+    ///     if prices.missing_writers().is_some_and(|missing| are_gone(&missing)) {
     ///         prices.recover();
     ///     }
+    ///     Ok(())
     /// }
     /// ```
     pub fn recover(&self) {

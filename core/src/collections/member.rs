@@ -95,7 +95,6 @@ impl Drop for Member {
         if let Some(machine) = machine {
             self.shared.snapshot.leave(machine);
         }
-        self.shared.snapshot.shown().end();
     }
 }
 

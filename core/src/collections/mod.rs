@@ -92,3 +92,4 @@ pub use self::declare::{
 };
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, Results, Set, Ticket, Vec};
 pub use crate::groups::{Condition, Executed, LeaveError};
+pub use crate::task::stopped::Stopped;

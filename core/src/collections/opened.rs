@@ -175,11 +175,8 @@ impl Opened {
     async fn come_online(&self) -> Result<(), OpenError> {
         let why = loop {
             let mut edge = Edge::new(self.group.watched().clone());
-            std::future::poll_fn(|cx| {
-                edge.poll(cx, |status| status.is_online || status.stopped.is_some())
-            })
-            .await;
-            if let Some(why) = self.status().stopped {
+            let online = std::future::poll_fn(|cx| edge.poll(cx, |status| status.is_online));
+            if let Err(why) = online.await {
                 break why;
             }
             // The leader that is followed may have been deposed since this node became online. A majority

@@ -12,14 +12,16 @@ use smalti_consensus::Version;
 
 use super::opened::Opened;
 use crate::groups;
-use crate::groups::Condition;
-use crate::task::watched::{Edge, Watched};
+use crate::groups::{Condition, GroupStatus, Stopped};
+use crate::task::watched::{Edge, Watched, outcome};
 
-/// Makes conditions on a collection.
+/// Creates conditions on a collection.
 ///
-/// A condition is a future that can be polled again after it has completed, like those of
-/// [groups](crate::groups::When). Dropping it costs nothing. It gives whether what it says is true: `false` where the
-/// collection has stopped on this node before, as [`GroupStatus::stopped`](crate::groups::GroupStatus::stopped) says.
+/// Conditions are cancel-safe futures that can be cloned and polled again after they resolve, like
+/// those of [groups](crate::groups::When).
+///
+/// # Errors
+/// If the collection has stopped on this node, a condition that is not met resolves to [`Stopped`].
 #[derive(Clone)]
 pub struct When<C: Collection> {
     group: groups::When,
@@ -76,7 +78,9 @@ impl<C: Collection> When<C> {
     /// More was written than this node has now. It completes again each time more was written since it did.
     pub fn updated(&self) -> Updated<C> {
         Updated {
-            more: More::than_now(self.shown.clone()),
+            seen: self.shown.get(),
+            shown: Edge::new(self.shown.clone()),
+            status: self.group.status(),
             collection: PhantomData,
         }
     }
@@ -91,47 +95,38 @@ impl<C: Collection> fmt::Debug for When<C> {
 /// Completes when more was written, or the collection stops. See [`When::updated`].
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Updated<C: Collection> {
-    more: More,
+    seen: u64,
+    shown: Edge<u64>,
+    status: Edge<GroupStatus>,
     collection: PhantomData<fn() -> C>,
 }
 
-/// Completes when contents were shown once more.
-struct More {
-    edge: Edge<u64>,
-    seen: u64,
-}
-
-impl More {
-    fn than_now(shown: Arc<Watched<u64>>) -> Self {
-        let edge = Edge::new(shown);
-        let seen = edge.get();
-        Self { edge, seen }
-    }
-
-    fn poll(&mut self, cx: &Context<'_>) -> Poll<bool> {
-        let (shown, has_ended) = self.edge.watch(cx);
-        let is_more = shown != self.seen;
-        self.seen = shown;
-        if is_more || has_ended {
-            Poll::Ready(is_more)
-        } else {
-            Poll::Pending
+impl<C: Collection> Clone for Updated<C> {
+    fn clone(&self) -> Self {
+        Self {
+            shown: self.shown.clone(),
+            status: self.status.clone(),
+            ..*self
         }
     }
 }
 
 impl<C: Collection> Future for Updated<C> {
-    type Output = bool;
+    type Output = Result<(), Stopped>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
-        self.more.poll(cx)
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // Read the status first, so that an update that precedes the stop is not missed.
+        let (_, stopped) = self.status.watch(cx);
+        let (shown, _) = self.shown.watch(cx);
+        let is_updated = std::mem::replace(&mut self.seen, shown) != shown;
+        outcome(is_updated.then_some(()), stopped)
     }
 }
 
 impl<C: Collection> fmt::Debug for Updated<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Updated")
-            .field("seen", &self.more.seen)
+            .field("seen", &self.seen)
             .finish_non_exhaustive()
     }
 }

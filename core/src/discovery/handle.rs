@@ -14,6 +14,7 @@ use smalti_discovery::{
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
+use super::catalog_watch::CatalogWatch;
 use super::renewal::{self, RenewalError};
 use super::shared::LocalEntry;
 use super::wallet::{self, Audience, NotTaken, Wallet};
@@ -21,7 +22,6 @@ use super::worker::Event as WorkerEvent;
 use crate::connections::{Connections, LinkError};
 use crate::runtime::Endpoint;
 use crate::task::Tasks;
-use crate::task::events::{EventsLagged, listen};
 use crate::watch;
 
 /// Finds the peers of a node. A clone is the same discovery.
@@ -99,14 +99,14 @@ impl Discovery {
     /// Watches the catalog.
     #[must_use]
     pub fn catalog_watch(&self) -> CatalogWatch {
-        CatalogWatch(self.0.catalog.clone())
+        CatalogWatch::new(self.0.catalog.clone())
     }
 
     /// What becomes known of peers from now on. See
     /// [`events_backlog`](crate::discovery::ConfigBuilder::with_events_backlog).
     #[must_use]
     pub fn events(&self) -> Events {
-        Events(listen(&self.0.notices))
+        Events::new(&self.0.notices)
     }
 
     /// Returns this node's own catalog entry.
@@ -422,57 +422,5 @@ impl std::fmt::Debug for Discovery {
     }
 }
 
-/// Watches the catalog: sees the newest state, not every state.
-#[derive(Clone, Debug)]
-pub struct CatalogWatch(watch::Receiver<Catalog>);
-
-impl CatalogWatch {
-    /// The catalog as it is now.
-    #[must_use]
-    pub fn current(&self) -> Catalog {
-        self.0.borrow().clone()
-    }
-
-    /// Completes when the catalog has changed since this watch last saw it, and gives it. Cancellation safe.
-    ///
-    /// # Errors
-    /// [`Error::ShuttingDown`] once it will not change any more.
-    pub async fn changed(&mut self) -> Result<Catalog, Error> {
-        self.0.changed().await.map_err(|_| Error::ShuttingDown)?;
-        Ok(self.0.borrow_and_update().clone())
-    }
-
-    /// Completes when `condition` holds of the catalog, and gives it. Cancellation safe.
-    ///
-    /// # Errors
-    /// [`Error::ShuttingDown`] once it will not change any more.
-    pub async fn wait_for(
-        &mut self,
-        condition: impl FnMut(&Catalog) -> bool,
-    ) -> Result<Catalog, Error> {
-        let catalog = self
-            .0
-            .wait_for(condition)
-            .await
-            .map_err(|_| Error::ShuttingDown)?;
-        Ok(catalog.clone())
-    }
-}
-
-/// What becomes known of peers, in order.
-#[derive(Debug)]
-pub struct Events(broadcast::Receiver<Event>);
-
-impl Events {
-    /// The next event, or `None` once the node has shut down. Cancellation safe.
-    ///
-    /// # Errors
-    /// [`EventsLagged`] in the place of events that were dropped; the next call goes on with the oldest kept.
-    pub async fn recv(&mut self) -> Result<Option<Event>, EventsLagged> {
-        match self.0.recv().await {
-            Ok(event) => Ok(Some(event)),
-            Err(broadcast::error::RecvError::Closed) => Ok(None),
-            Err(broadcast::error::RecvError::Lagged(count)) => Err(EventsLagged(count)),
-        }
-    }
-}
+/// An ordered stream of discovery events.
+pub type Events = crate::task::events::Events<Event>;

@@ -2,18 +2,22 @@
 
 // Discovery on a node: the worker that runs the machine, and the handle.
 
+mod catalog_watch;
 mod handle;
 mod isolation;
 pub(crate) mod known_peers;
 mod links;
+mod peer_condition;
 mod renewal;
 mod sessions;
 mod shared;
 pub(crate) mod wallet;
 mod worker;
 
-pub use handle::{CatalogWatch, Discovery, Error, Events};
+pub use catalog_watch::CatalogWatch;
+pub use handle::{Discovery, Error, Events};
 pub(crate) use isolation::warn_if_isolated;
+pub use peer_condition::PeerCondition;
 pub use renewal::RenewalError;
 pub use smalti_base::wire::{HostAddr, PeerAddr};
 pub use smalti_discovery::{
@@ -24,3 +28,4 @@ pub use smalti_discovery::{
 pub(crate) use worker::{Listeners, start};
 
 pub use crate::task::events::EventsLagged;
+pub use crate::task::stopped::Stopped;

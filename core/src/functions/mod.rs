@@ -25,7 +25,7 @@ mod handler;
 mod serving;
 
 pub(crate) use call::Calls;
-pub use caller::{Caller, CallerBuilder, Replies};
+pub use caller::{Caller, CallerBuilder, Condition, Replies, When};
 pub use dispatcher::{DispatchError, Dispatcher, DispatcherBuilder};
 pub use error::{CallError, HandlerError, Never};
 pub use handle::Functions;
@@ -35,3 +35,4 @@ pub use serving::CallContext;
 pub use smalti_messaging::functions::{Key, PAYLOAD_LEN_MAX, Refusal};
 
 pub use crate::admin::inspection::FunctionReport;
+pub use crate::task::stopped::Stopped;

@@ -6,9 +6,10 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::schema;
 use smalti_consensus::keys::WriteKeyMismatch;
 use smalti_consensus::{
-    COMMAND_LEN_MAX, ConfigError, Conflict, Difference, Generation, Index, Position, ReadError,
-    StopReason, StorageError,
+    COMMAND_LEN_MAX, ConfigError, Conflict, Generation, ReadError, StopReason, StorageError,
 };
+
+pub use crate::task::stopped::Stopped;
 
 /// A group cannot be joined.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -101,58 +102,6 @@ pub enum LeaveError {
     /// The durable group has stopped on this node for another reason.
     #[error("cannot leave the group: {0}")]
     Stopped(Stopped),
-}
-
-/// Why a group does nothing any more on this node.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum Stopped {
-    /// The node has left the group, or its last handle was dropped.
-    #[error("this node has left the group")]
-    Left,
-    /// The node has shut down.
-    #[error("the node has shut down")]
-    ShutDown,
-    /// The group was deleted. Joining it again creates an empty group.
-    #[error("the group was deleted")]
-    Deleted,
-    /// The store failed.
-    #[error("{0}")]
-    Storage(StorageError),
-    /// A snapshot of another member is no state of this machine.
-    #[error("the snapshot of another member cannot be restored: {0}")]
-    Snapshot(String),
-    /// The group has come to rules that this node does not know, or has another state machine. Nothing that the node has stored is
-    /// changed.
-    #[error("{0}")]
-    Differs(Difference),
-    /// The state machine has panicked, or what runs it.
-    #[error("the state machine has panicked: {0}; its state on this node is lost")]
-    Panicked(String),
-    /// The group has committed a command that this node's version of the application cannot read, and others can: start a version
-    /// that knows it. Nothing that the node has stored is changed.
-    #[error("this node cannot read a command of the group, which other members can: {0}")]
-    Unreadable(Box<schema::Difference>),
-    /// The state machine has panicked at this entry of the log. Nothing of the entry was acknowledged. Where every member stops there, and
-    /// does so again after each restart, start all of them with
-    /// [`skip_entry`](super::GroupBuilder::skip_entry).
-    #[error(
-        "the state machine has panicked at entry {entry} of the log: {why}. Where that happens on every node, mend the state machine, or have all nodes \
-         pass over the entry: smalti group skip GROUP {entry}"
-    )]
-    Poisoned {
-        /// The entry.
-        entry: Position,
-        /// The words of the panic.
-        why: String,
-    },
-    /// The local state differs from that of a majority of the voters at this log index. Join the
-    /// group again to fetch their state. For a durable group, use an empty data directory.
-    #[error("this node holds something else than a majority of the group after entry {0}")]
-    Diverged(Index),
-    /// The state machine [refuses](super::StateMachine::refusal) the state that the group has.
-    #[error("the state machine of this node cannot have the group's state: {0}")]
-    Refused(String),
 }
 
 impl From<StopReason> for Stopped {

@@ -85,13 +85,14 @@ impl Membership {
             return Ok(());
         }
         let mut edge = Edge::new(self.status.clone());
-        let is_settled = |it: &GroupStatus| {
-            it.is_online || it.awaits_vote || it.stopped.is_some() || it.is_sealed()
-        };
+        let is_settled = |it: &GroupStatus| it.is_online || it.awaits_vote || it.is_sealed();
         let settled = poll_fn(|cx| edge.poll(cx, is_settled));
         let limit = self.command_timeout;
         let in_time = self.tasks.timeout(limit, "group online", settled).await;
-        in_time.ok_or(CommandError::TimedOut(()))?;
+        // If the group has stopped, sending the command reports that and returns the command.
+        if in_time.is_none() {
+            return Err(CommandError::TimedOut(()));
+        }
         let status = self.status.get();
         if let Some(conflict) = status.conflict.filter(|_| status.is_sealed()) {
             let command = ();

@@ -87,7 +87,7 @@ pub use smalti_consensus::{
     LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, Term,
     Version,
 };
-pub use view::{Bond, Bonds, Committed, Condition, GroupStatus, IndexRange, When};
+pub use view::{Bond, Bonds, Committed, Condition, GroupStatus, IndexRange, LeaderCondition, When};
 
 pub use crate::admin::inspection::GroupReport;
 pub use crate::admin::operations::{OperationError, VerifiedMember};

@@ -32,7 +32,7 @@ fn nobody_waits_for_a_worker_that_is_no_more() {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let group = runtime.run(join(&network)).unwrap();
-    runtime.run(group.when().online());
+    runtime.run(group.when().online()).unwrap();
     let mut events = group.events();
     let many = pin!(runtime.run(group.feed_many(vec![(); BUDGET])));
     let mut late = pin!(group.execute(()));
@@ -65,10 +65,10 @@ fn nobody_waits_for_a_worker_that_is_no_more() {
     assert!(poll(offline).is_ready());
     assert_eq!(group.status().stopped, Some(why.clone()));
     let told = runtime.run(events.recv());
-    assert_eq!(told, Ok(Some(GroupEvent::Stopped(why))));
+    assert_eq!(told, Some(Ok(GroupEvent::Stopped(why))));
     runtime.run(group.ended());
     let again = runtime.run(join(&network)).unwrap();
-    runtime.run(again.when().online());
+    runtime.run(again.when().online()).unwrap();
 }
 
 #[test]
@@ -76,12 +76,12 @@ fn a_join_waits_for_a_pending_leave() {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let group = runtime.run(join(&network)).unwrap();
-    runtime.run(group.when().online());
+    runtime.run(group.when().online()).unwrap();
     assert!(poll(pin!(group.leave())).is_pending());
     let joined = runtime.run_without("group", join(&network));
     assert!(joined.is_none(), "the join must wait for the old worker");
     let again = runtime.run(join(&network)).unwrap();
-    runtime.run(again.when().online());
+    runtime.run(again.when().online()).unwrap();
 }
 
 /// Adds up what it is given, and cannot bear 13.
@@ -277,7 +277,7 @@ fn nothing_is_told_of_a_torn_state(config: Config) {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
     let group = runtime.run(join_sum(&network, config)).unwrap();
-    runtime.run(group.when().online());
+    runtime.run(group.when().online()).expect("still running");
     let mut events = group.events();
     let error = runtime.run(group.execute(13)).unwrap_err();
     assert_eq!(error, CommandError::Unknown);
@@ -287,7 +287,7 @@ fn nothing_is_told_of_a_torn_state(config: Config) {
     };
     assert_eq!(why, "unlucky");
     let told = runtime.run(events.recv());
-    assert_eq!(told, Ok(Some(GroupEvent::Stopped(stopped))));
+    assert_eq!(told, Some(Ok(GroupEvent::Stopped(stopped))));
 }
 
 #[test]
@@ -320,7 +320,7 @@ fn outcome_is_told_after_its_effect_is_shown(config: Config) {
     let builder = network.groups().with_key(KEY).with_state_machine(sum);
     let group = runtime.run(builder.with_consensus_config(config).join());
     let group = group.unwrap();
-    runtime.run(group.when().online());
+    runtime.run(group.when().online()).expect("still running");
     let mut executed = pin!(group.execute(5));
     let waker = Waker::from(witness.clone());
     let pending = executed.as_mut().poll(&mut Context::from_waker(&waker));
@@ -348,7 +348,7 @@ fn generation_is_told_once_it_is_durable(config: Config) {
     let group = group.unwrap();
     let mut events = group.events();
     let mut joined =
-        pin!(async { while !matches!(events.recv().await, Ok(Some(GroupEvent::Joined(_)))) {} });
+        pin!(async { while !matches!(events.recv().await, Some(Ok(GroupEvent::Joined(_)))) {} });
     assert_eq!(runtime.run_without("store", joined.as_mut()), None);
     assert!(
         group.status().generation.is_some(),
@@ -412,7 +412,7 @@ fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
         assert!(runtime.run_without("", pending::<()>()).is_none());
         let shown;
         (group, shown) = join();
-        runtime.run(group.when().online());
+        runtime.run(group.when().online()).expect("still running");
         // A query would wait until the node has applied the remaining entries.
         assert_eq!(shown.load(Ordering::Relaxed), acknowledged);
     }

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use super::error::Stopped;
 use super::inbox::Event;
 use super::operation::OperationRefused;
-use crate::task::watched::{Edge, Watched};
+use crate::task::watched::{Edge, Watched, outcome};
 
 /// Entries of a log that follow each other.
 pub type IndexRange = RangeInclusive<Index>;
@@ -212,16 +212,30 @@ impl GroupStatus {
     }
 }
 
-/// Makes conditions on a group.
+/// Creates conditions on a group.
 ///
-/// A condition is a future. It completes when what it says becomes true, or is true when it is
-/// first polled. It can be polled again then: it completes once more when what it says has been
-/// false in between. It sees the newest state, not every state: what is true for less than it takes
-/// to wake up may be missed. Dropping it costs nothing.
+/// A condition is a future that resolves to `Ok` as soon as it is met. It can be polled again, and
+/// then resolves the next time it changes from unmet to met. It observes only the latest state, so
+/// it can miss a state that lasts for a very short time. Conditions are cancel safe. A clone
+/// behaves like a condition that has not been polled yet.
 ///
-/// It gives whether what it says is true: `false` where the group has stopped on this node before. Then
-/// [`GroupStatus::stopped`] says why, and each further condition that is not true ends at once: a loop that waits for
-/// conditions is to end there, too.
+/// # Errors
+/// If the group has stopped on this node, a condition that is not met resolves to [`Stopped`].
+///
+/// # Examples
+/// ```
+/// # use smalti_core as smalti;
+/// use smalti::groups::{Group, NoOp, Stopped};
+///
+/// async fn report_leadership(group: &Group<NoOp>) -> Result<(), Stopped> {
+///     loop {
+///         group.when().is_leader().await?;
+///         println!("this node is the leader");
+///         let leader = group.when().leader_changed().await?;
+///         println!("{leader} is the leader");
+///     }
+/// }
+/// ```
 #[derive(Clone)]
 pub struct When {
     status: Arc<Watched<GroupStatus>>,
@@ -236,23 +250,37 @@ impl When {
         Self { status, events }
     }
 
+    /// Returns a watcher of the group's status.
+    pub(crate) fn status(&self) -> Edge<GroupStatus> {
+        Edge::new(self.status.clone())
+    }
+
     fn condition(&self, kind: Kind) -> Condition {
         Condition {
-            edge: Edge::new(self.status.clone()),
+            edge: self.status(),
             kind,
             negated: false,
         }
     }
 
-    /// The group has a leader, as far as this node knows.
-    pub fn leader_elected(&self) -> Condition {
-        self.condition(Kind::Led)
+    /// Waits until this node knows a leader, and returns the leader.
+    pub fn leader_elected(&self) -> LeaderCondition {
+        LeaderCondition {
+            edge: self.status(),
+            previous: None,
+            forgets: true,
+        }
     }
 
-    /// The group has another leader than it has now, or one at all where it has none now.
-    pub fn leader_changed(&self) -> Condition {
-        let now = self.status.get().leader;
-        self.condition(Kind::LedByAnotherThan(now))
+    /// Waits until a node other than the current leader is the leader, and returns that node.
+    ///
+    /// If the condition is polled again, it waits for a leader other than the one it last returned.
+    pub fn leader_changed(&self) -> LeaderCondition {
+        LeaderCondition {
+            edge: self.status(),
+            previous: self.status.get().leader,
+            forgets: false,
+        }
     }
 
     /// This peer leads.
@@ -280,7 +308,12 @@ impl When {
         self.condition(Kind::Online)
     }
 
-    /// The contrary of [`online`](Self::online).
+    /// Waits until this node is online. This is an alias of [`online`](Self::online).
+    pub fn is_online(&self) -> Condition {
+        self.online()
+    }
+
+    /// Waits until this node is not [online](Self::online).
     pub fn offline(&self) -> Condition {
         self.online().unmet()
     }
@@ -330,7 +363,6 @@ impl fmt::Debug for When {
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {
-    Led,
     LedBy(PeerId),
     LedByAnotherThan(Option<PeerId>),
     Leads,
@@ -347,7 +379,6 @@ enum Kind {
 impl Kind {
     fn is_met(self, status: &GroupStatus) -> bool {
         match self {
-            Self::Led => status.leader.is_some(),
             Self::LedBy(peer) => status.leader == Some(peer),
             Self::LedByAnotherThan(former) => status.leader.is_some() && status.leader != former,
             Self::Leads => status.is_leader(),
@@ -365,7 +396,7 @@ impl Kind {
 }
 
 /// Completes when something becomes true of a group, or the group stops. See [`When`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Condition {
     edge: Edge<GroupStatus>,
@@ -388,9 +419,9 @@ impl Condition {
 }
 
 impl Future for Condition {
-    type Output = bool;
+    type Output = Result<(), Stopped>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self {
             edge,
             kind,
@@ -400,8 +431,65 @@ impl Future for Condition {
     }
 }
 
-/// Completes when the state of this node has come further, or the group stops. See [`When::committed`].
+/// A condition that resolves to the leader of a group.
+///
+/// See [`When::leader_elected`] and [`When::leader_changed`].
 #[derive(Debug)]
+#[must_use = "a condition does nothing unless it is awaited"]
+pub struct LeaderCondition {
+    edge: Edge<GroupStatus>,
+    /// The leader that does not meet the condition.
+    previous: Option<PeerId>,
+    /// Whether the same leader meets the condition again after a period without a leader.
+    forgets: bool,
+}
+
+impl LeaderCondition {
+    /// Returns the negated condition.
+    pub fn unmet(self) -> Condition {
+        Condition {
+            kind: self.kind(),
+            edge: self.edge,
+            negated: true,
+        }
+    }
+
+    /// Returns whether the condition is met now.
+    #[must_use]
+    pub fn is_condition_met(&self) -> bool {
+        self.kind().is_met(&self.edge.get())
+    }
+
+    fn kind(&self) -> Kind {
+        Kind::LedByAnotherThan(self.previous.filter(|_| !self.forgets))
+    }
+}
+
+impl Clone for LeaderCondition {
+    fn clone(&self) -> Self {
+        Self {
+            edge: self.edge.clone(),
+            previous: self.previous.filter(|_| !self.forgets),
+            forgets: self.forgets,
+        }
+    }
+}
+
+impl Future for LeaderCondition {
+    type Output = Result<PeerId, Stopped>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let (status, stopped) = self.edge.watch(cx);
+        let leader = status.leader.filter(|_| status.leader != self.previous);
+        if leader.is_some() || self.forgets {
+            self.previous = status.leader;
+        }
+        outcome(leader, stopped)
+    }
+}
+
+/// Completes when the state of this node has come further, or the group stops. See [`When::committed`].
+#[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Committed(Condition);
 
@@ -416,9 +504,9 @@ impl Committed {
 }
 
 impl Future for Committed {
-    type Output = bool;
+    type Output = Result<(), Stopped>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.0).poll(cx)
     }
 }
@@ -463,6 +551,7 @@ const fn is_up(bond: &Bond) -> bool {
 mod tests {
     use std::task::Waker;
 
+    use futures_util::FutureExt;
     use smalti_base::id::Digest;
 
     use super::*;
@@ -493,7 +582,7 @@ mod tests {
         }
     }
 
-    fn is_ready(condition: &mut (impl Future<Output = bool> + Unpin)) -> bool {
+    fn is_ready(condition: &mut (impl Future + Unpin)) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         Pin::new(condition).poll(&mut cx).is_ready()
     }
@@ -515,7 +604,11 @@ mod tests {
         let table: [(&str, Make, [bool; 4]); 12] = [
             ("reaches version", reaches[0], [false, false, true, false]),
             ("another generation", reaches[1], [false; 4]),
-            ("elected", When::leader_elected, [false, true, true, false]),
+            (
+                "elected",
+                |when| when.leader_elected().unmet().unmet(),
+                [false, true, true, false],
+            ),
             (
                 "is 1",
                 |when| when.leader_is(peer(1)),
@@ -535,7 +628,11 @@ mod tests {
                 |when| when.leader_elected().unmet(),
                 [true, false, false, true],
             ),
-            ("changed", When::leader_changed, [false, true, true, false]),
+            (
+                "changed",
+                |when| when.leader_changed().unmet().unmet(),
+                [false, true, true, false],
+            ),
             (
                 "generation_changed",
                 When::generation_changed,
@@ -570,5 +667,31 @@ mod tests {
         assert!(!is_ready(&mut led) && !is_ready(&mut changed));
         watched.set(status(Role::Follower, Some(peer(2)), 4));
         assert!(is_ready(&mut led) && is_ready(&mut changed) && is_ready(&mut more));
+    }
+
+    #[test]
+    fn leader_conditions_return_each_new_leader_and_then_the_stop_reason() {
+        let watched = Arc::new(Watched::new(status(Role::Follower, None, 3)));
+        let when = When::new(watched.clone(), mpsc::unbounded_channel().0);
+        let (mut elected, mut changed) = (when.leader_elected(), when.leader_changed());
+        for (leader, is_elected, is_changed) in [
+            (Some(1), true, true),
+            (Some(1), false, false),
+            (Some(2), true, true),
+            (None, false, false),
+            (Some(2), true, false),
+            (Some(1), true, true),
+        ] {
+            let leader = leader.map(peer);
+            watched.set(status(Role::Follower, leader, 3));
+            let expected = |is_ready: bool| leader.filter(|_| is_ready).map(Ok);
+            assert_eq!((&mut elected).now_or_never(), expected(is_elected));
+            assert_eq!((&mut changed).now_or_never(), expected(is_changed));
+            assert_eq!(elected.clone().now_or_never(), leader.map(Ok));
+        }
+        watched.set(watched.get().after_stop(Stopped::Deleted));
+        watched.end(Stopped::Deleted);
+        assert_eq!(elected.now_or_never(), Some(Err(Stopped::Deleted)));
+        assert_eq!(changed.now_or_never(), Some(Err(Stopped::Deleted)));
     }
 }

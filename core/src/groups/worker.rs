@@ -603,7 +603,7 @@ impl Worker {
         self.parts.switchboard.leave(self.parts.group);
         // First, so that whoever is turned away from here on finds out why.
         self.parts.status.set(self.shown.after_stop(why.clone()));
-        self.parts.status.end();
+        self.parts.status.end(why.clone());
         self.parts.budget.close();
         self.parts.events.close();
         while let Ok(event) = self.parts.events.try_recv() {

@@ -16,7 +16,7 @@ use super::slot::Slot;
 use crate::Network;
 use crate::collections::kinds::Map;
 use crate::collections::{CollectionConfig, MapWriter, OpenError, WriteError};
-use crate::groups::CommandError;
+use crate::groups::{CommandError, Stopped};
 use crate::task::Tasks;
 use crate::task::clock::Clock;
 
@@ -164,7 +164,7 @@ impl<K: Key, V: Value> Leases<K, V> {
                 if let Some(lease) = acquired.await? {
                     return Ok(lease);
                 }
-            } else if !updated.await {
+            } else if updated.await.is_err() {
                 // It says why nothing is written any more.
                 map.commit(map.batch()).await?;
             }
@@ -243,8 +243,11 @@ impl<K: Key, V: Value> Leases<K, V> {
         entries.filter_map(|(key, slot)| slot.value.map(|value| (key, value)))
     }
 
-    /// Completes when a key was acquired, renewed or freed after this was called; `false` where the map has stopped on this node.
-    pub fn updated(&self) -> impl Future<Output = bool> + use<K, V> {
+    /// Waits until a key is acquired, renewed or released after this call.
+    ///
+    /// # Errors
+    /// Returns [`Stopped`] if the underlying map has stopped on this node.
+    pub fn updated(&self) -> impl Future<Output = Result<(), Stopped>> + Clone + use<K, V> {
         self.0.map.when().updated()
     }
 }

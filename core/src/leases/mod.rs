@@ -50,3 +50,5 @@ mod tests;
 
 pub use handle::{LeaseConfig, LeaseError, Leases};
 pub use lease::Lease;
+
+pub use crate::task::stopped::Stopped;

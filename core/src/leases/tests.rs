@@ -91,6 +91,6 @@ fn a_key_is_held_by_one_and_free_again_once_it_is_released() {
     assert!(second.token() > token);
     drop((second, other));
     while locks.iter().count() > 0 {
-        runtime.run(locks.updated());
+        runtime.run(locks.updated()).unwrap();
     }
 }

@@ -26,6 +26,7 @@ use crate::store::Store;
 use crate::streams::Streams;
 use crate::task::Tasks;
 use crate::task::clock::Clock;
+use crate::task::stopped::Stopped;
 use crate::watch;
 
 /// A node of a network: who it is, and what it can do with the others.
@@ -165,6 +166,7 @@ impl Network {
             secret_key: parts.secret_key,
             is_key_fresh: parts.is_key_fresh,
             endpoint: parts.endpoint,
+            depart: depart.clone(),
         };
         let metrics = Metrics {
             network: parts.network,
@@ -488,6 +490,7 @@ pub struct Local {
     secret_key: SecretKey,
     is_key_fresh: bool,
     endpoint: Arc<dyn Endpoint>,
+    depart: CancellationToken,
 }
 
 impl Local {
@@ -515,10 +518,18 @@ impl Local {
         self.endpoint.addresses()
     }
 
-    /// Completes when the node can be reached. A node listens from the moment it is built, so this completes
-    /// at once; it does not wait for peers.
-    pub fn online(&self) -> std::future::Ready<()> {
-        std::future::ready(())
+    /// Waits until the node accepts connections.
+    ///
+    /// A node listens as soon as it is built, so this resolves immediately. It does not wait for
+    /// peers.
+    ///
+    /// # Errors
+    /// Returns [`Stopped::ShutDown`] if the node has started to shut down.
+    pub fn online(&self) -> std::future::Ready<Result<(), Stopped>> {
+        std::future::ready(match self.depart.is_cancelled() {
+            true => Err(Stopped::ShutDown),
+            false => Ok(()),
+        })
     }
 
     /// The node's secret key. Anybody who has it can be the node.

@@ -11,72 +11,23 @@ use smalti_base::id::Tag;
 use smalti_discovery::{OneOrMany, PeerEntry};
 
 use super::roster::{Key, Roster};
+use crate::discovery::PeerCondition;
+use crate::task::stopped::Stopped;
 use crate::task::watched::{Edge, Watched};
 
 /// Says of a peer whether it counts.
 pub(super) type Predicate = Arc<dyn Fn(&PeerEntry) -> bool + Send + Sync>;
 
-/// What is to be true of the peers at the other end of a stream: that at least so many are subscribed which
-/// have all of some tags and which a predicate accepts.
-#[derive(Clone)]
-#[must_use]
-pub struct Subscribers {
-    minimum: usize,
-    tags: BTreeSet<Tag>,
-    predicates: Vec<Predicate>,
-    negated: bool,
-}
-
-impl Default for Subscribers {
-    /// At least one, whichever.
-    fn default() -> Self {
-        Self {
-            minimum: 1,
-            tags: BTreeSet::new(),
-            predicates: Vec::new(),
-            negated: false,
-        }
-    }
-}
+/// A requirement on the peers that are subscribed at the other end of a stream.
+pub type Subscribers = PeerCondition;
 
 impl Subscribers {
-    /// At least `minimum` of them. Default: one.
-    pub const fn minimum_of(mut self, minimum: usize) -> Self {
-        self.minimum = minimum;
-        self
-    }
-
-    /// Only those count that have all of `tags`, besides the tags named before.
-    pub fn with_tags<M>(mut self, tags: impl OneOrMany<Tag, M>) -> Self {
-        let mut list = Vec::new();
-        tags.append_to(&mut list);
-        self.tags.extend(list);
-        self
-    }
-
-    /// Only those count that `predicate` accepts, besides the predicates given before.
-    pub fn with_predicate(
-        mut self,
-        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
-    ) -> Self {
-        self.predicates.push(Arc::new(predicate));
-        self
-    }
-
-    /// The contrary.
-    pub const fn unmet(mut self) -> Self {
-        self.negated = !self.negated;
-        self
-    }
-
     pub(super) fn is_met(&self, roster: &Roster) -> bool {
-        let count = if self.counts_all() {
-            roster.subscribed()
+        if self.counts_all() {
+            self.is_met_by(roster.subscribed())
         } else {
-            let counting = roster.entries().filter(|entry| self.counts(entry));
-            counting.take(self.minimum).count()
-        };
-        self.is_met_by(count)
+            self.is_met_among(roster.entries())
+        }
     }
 
     /// The same, from what was found out of a former state of the roster.
@@ -87,24 +38,11 @@ impl Subscribers {
             counted.update(self, roster)
         })
     }
-
-    fn is_met_by(&self, count: usize) -> bool {
-        (count >= self.minimum) != self.negated
-    }
-
-    fn counts_all(&self) -> bool {
-        self.tags.is_empty() && self.predicates.is_empty()
-    }
-
-    fn counts(&self, entry: &PeerEntry) -> bool {
-        self.tags.iter().all(|tag| entry.has_tag(tag))
-            && self.predicates.iter().all(|predicate| predicate(entry))
-    }
 }
 
 /// The peers that count for a condition, kept so that it looks only at what has changed: with thousands of peers, going through
 /// all of them for each that comes or goes would take time in proportion to their square.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Counted {
     roster: Roster,
     counting: BTreeSet<Key>,
@@ -132,26 +70,16 @@ impl fmt::Debug for Counted {
     }
 }
 
-impl fmt::Debug for Subscribers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subscribers")
-            .field("minimum", &self.minimum)
-            .field("tags", &self.tags)
-            .field("predicates", &self.predicates.len())
-            .field("negated", &self.negated)
-            .finish()
-    }
-}
-
-/// Makes conditions on a producer or a consumer.
+/// Creates conditions on a producer or a consumer.
 ///
-/// A condition is a future. It completes when what it says becomes true, or is true when it is first
-/// polled. It can be polled again then: it completes once more when what it says has been false in between. It
-/// sees the newest state, not every state: what is true for less than it takes to wake up may be missed.
-/// Dropping it costs nothing.
+/// A condition is a future that resolves to `Ok` as soon as it is met. It can be polled again, and
+/// then resolves the next time it changes from unmet to met. It observes only the latest state, so
+/// it can miss a state that lasts for a very short time. Conditions are cancel safe. A clone
+/// behaves like a condition that has not been polled yet.
 ///
-/// It gives whether what it says is true: `false` where the producer or consumer has ended before. From then on each
-/// condition that is not true ends at once: a loop that waits for conditions is to end there, too.
+/// # Errors
+/// If the producer or consumer has stopped or could not be created, a condition that is not met
+/// resolves to [`Stopped`].
 #[derive(Clone)]
 pub struct When(Arc<Watched<Roster>>);
 
@@ -199,7 +127,7 @@ impl fmt::Debug for When {
 }
 
 /// Completes when a stream goes online, or offline, or ends. See [`When`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Online(Edge<Roster>, bool);
 
@@ -218,9 +146,9 @@ impl Online {
 }
 
 impl Future for Online {
-    type Output = bool;
+    type Output = Result<(), Stopped>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self(edge, online) = self.get_mut();
         edge.poll(cx, |roster| roster.is_online() == *online)
     }
@@ -228,7 +156,7 @@ impl Future for Online {
 
 /// Completes when the types of all peers that are there differ, so that nobody can subscribe; or when the stream ends. See
 /// [`When`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Unsuitable(Edge<Roster>, bool);
 
@@ -247,16 +175,16 @@ impl Unsuitable {
 }
 
 impl Future for Unsuitable {
-    type Output = bool;
+    type Output = Result<(), Stopped>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self(edge, met) = self.get_mut();
         edge.poll(cx, |roster| roster.unsuitable().is_some() == *met)
     }
 }
 
 /// Completes when enough peers of the right kind are subscribed, or the stream ends. See [`When`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
 pub struct Subscribed {
     edge: Edge<Roster>,
@@ -272,17 +200,17 @@ impl Subscribed {
         self
     }
 
-    /// See [`Subscribers::minimum_of`].
+    /// See [`PeerCondition::minimum_of`].
     pub fn minimum_of(self, minimum: usize) -> Self {
         self.map(|subscribers| subscribers.minimum_of(minimum))
     }
 
-    /// See [`Subscribers::with_tags`].
+    /// See [`PeerCondition::with_tags`].
     pub fn with_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
         self.map(|subscribers| subscribers.with_tags(tags))
     }
 
-    /// See [`Subscribers::with_predicate`].
+    /// See [`PeerCondition::with_predicate`].
     pub fn with_predicate(
         self,
         predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
@@ -303,9 +231,9 @@ impl Subscribed {
 }
 
 impl Future for Subscribed {
-    type Output = bool;
+    type Output = Result<(), Stopped>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self {
             edge,
             subscribers,
@@ -342,7 +270,7 @@ mod tests {
             })
     }
 
-    fn is_ready(condition: &mut (impl Future<Output = bool> + Unpin)) -> bool {
+    fn is_ready(condition: &mut (impl Future + Unpin)) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         Pin::new(condition).poll(&mut cx).is_ready()
     }

@@ -33,6 +33,7 @@ use crate::meters::Direction;
 use crate::runtime::Runtime;
 use crate::task::Tasks;
 use crate::task::events::{BACKLOG, Events};
+use crate::task::stopped::Stopped;
 use crate::task::watched::Watched;
 use crate::tickets::{TicketValidator, Validators};
 
@@ -80,7 +81,13 @@ pub struct Meta {
 }
 
 impl<D: Datum> Consumer<D> {
-    /// The next message, or `None` once the node has shut down. Cancellation safe.
+    /// Waits for the next message.
+    ///
+    /// Returns `None` once the consumer has stopped, usually because the node has shut down.
+    /// [`stopped`](Self::stopped) then returns the reason.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn recv(&mut self) -> Option<D> {
         self.recv_with_meta().await.map(|(message, _)| message)
     }
@@ -119,7 +126,9 @@ impl<D: Datum> Consumer<D> {
     pub fn try_recv(&mut self) -> Result<D, TryRecvError> {
         match self.poll_recv(&Context::from_waker(Waker::noop())) {
             Poll::Ready(Some((message, _))) => Ok(message),
-            Poll::Ready(None) => Err(TryRecvError::Closed),
+            Poll::Ready(None) => Err(TryRecvError::Closed(
+                self.stopped().unwrap_or(Stopped::ShutDown),
+            )),
             Poll::Pending => Err(TryRecvError::Empty),
         }
     }
@@ -188,6 +197,12 @@ impl<D> Consumer<D> {
     #[must_use]
     pub const fn stream_id(&self) -> StreamId {
         self.stream
+    }
+
+    /// Returns the reason why the consumer has stopped, or `None` if it is running.
+    #[must_use]
+    pub fn stopped(&self) -> Option<Stopped> {
+        self.roster.stopped()
     }
 
     /// Conditions on who produces.
@@ -457,15 +472,13 @@ impl Streams {
     /// Creates a consumer of `D` with default settings for the stream that is named after the type.
     ///
     /// Every consumer receives every message, even if a node has several consumers. After the node
-    /// has shut down, the returned consumer is already closed.
+    /// has shut down, the returned consumer is closed and reports [`Stopped::ShutDown`].
     #[must_use]
     pub fn consume<D: Datum>(&self) -> Consumer<D> {
         match self.consumer::<D>().build() {
             Ok(consumer) => consumer,
-            Err(error) => {
-                tracing::warn!(%error, "a stream cannot be consumed");
-                self.ended_consumer()
-            }
+            Err(ConsumerError::ShuttingDown) => self.ended_consumer(Stopped::ShutDown),
+            Err(error) => self.ended_consumer(Stopped::Failed(error.to_string())),
         }
     }
 
@@ -515,6 +528,7 @@ impl Streams {
                 notices,
                 meter: self.0.meters.of(stream, &name, Direction::Consumed),
                 close: parts.close.clone(),
+                shutdown: self.0.shutdown.clone(),
             },
         );
         Ok(parts.into())
@@ -537,11 +551,11 @@ impl Streams {
         }
     }
 
-    fn ended_consumer<D: Datum>(&self) -> Consumer<D> {
+    fn ended_consumer<D: Datum>(&self, reason: Stopped) -> Consumer<D> {
         let (ended, _) = broadcast::channel(1);
         let parts = self.consumer_parts(D::stream_id(), Capacity::of(0), ended.downgrade());
         parts.inbox.close();
-        parts.roster.end();
+        parts.roster.end(reason);
         parts.into()
     }
 }

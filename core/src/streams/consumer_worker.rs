@@ -20,6 +20,7 @@ use super::preference;
 use super::preference::Preference;
 use super::reader::Reader;
 use super::roster::{Counters, Line, Roster, SubscriptionState, entry};
+use super::shared::stop_reason;
 use super::subscription::{Event, Subscription};
 use crate::connections::Connections;
 use crate::discovery::{CatalogWatch, Discovery};
@@ -48,6 +49,8 @@ pub(super) struct Start {
     pub(super) meter: Arc<StreamMeter>,
     /// Cancelled when the consumer is to end.
     pub(super) close: CancellationToken,
+    /// Cancelled when the node shuts down.
+    pub(super) shutdown: CancellationToken,
 }
 
 /// Starts the worker.
@@ -70,6 +73,7 @@ pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discov
         });
     }
     let worker = Worker {
+        shutdown: start.shutdown,
         tasks: tasks.clone(),
         connections: connections.clone(),
         discovery: discovery.clone(),
@@ -121,6 +125,7 @@ async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: mpsc
 }
 
 struct Worker {
+    shutdown: CancellationToken,
     tasks: Tasks,
     connections: Connections,
     discovery: Discovery,
@@ -383,8 +388,9 @@ impl Drop for Worker {
         for subscription in self.attempts.values() {
             subscription.cancelled.cancel();
         }
-        self.inbox.close();
         self.published.set(Roster::default());
-        self.published.end();
+        // Before the inbox closes, so that a receiver that sees the end can read the reason.
+        self.published.end(stop_reason(&self.shutdown));
+        self.inbox.close();
     }
 }

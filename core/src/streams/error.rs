@@ -10,6 +10,7 @@ use smalti_messaging::streams::CriteriaError;
 use smalti_messaging::streams::segment::DATUM_LEN_MAX;
 
 use super::fanout::PushError;
+use crate::task::stopped::Stopped;
 
 /// It cannot be said that all is on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -55,9 +56,9 @@ pub enum TrySendError<D> {
     /// The queue is full: the slowest consumer has not taken what was sent before, or the disk of a durable history or a fold is 64 MiB behind.
     #[error("the queue is full")]
     Full(D),
-    /// The producer has ended, with the node or by [`close`](futures_sink::Sink::poll_close).
-    #[error("the producer has ended")]
-    Closed(D),
+    /// The producer was closed, has stopped or could not be created.
+    #[error("the producer is closed: {1}")]
+    Closed(D, Stopped),
     /// The message has no encoding.
     #[error("{error}")]
     Encode {
@@ -82,7 +83,7 @@ impl<D> TrySendError<D> {
         match self {
             Self::Offline(message)
             | Self::Full(message)
-            | Self::Closed(message)
+            | Self::Closed(message, _)
             | Self::Unreadable { message, .. }
             | Self::Encode { message, .. }
             | Self::TooLarge { message, .. } => message,
@@ -100,9 +101,9 @@ impl<D> fmt::Debug for TrySendError<D> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The producer has ended.
-    #[error("the producer has ended")]
-    Closed,
+    /// The producer was closed, has stopped or could not be created.
+    #[error("the producer is closed: {0}")]
+    Closed(Stopped),
     /// Nobody is subscribed, and the only consumers that are there have a type that cannot read the messages.
     #[error("no consumer can read the messages, such as the one on {}: {difference}", peer.short())]
     Unreadable {
@@ -122,25 +123,26 @@ pub enum SendError {
     },
 }
 
-impl From<PushError> for SendError {
-    fn from(error: PushError) -> Self {
+impl SendError {
+    /// Converts an error of the queue. `stopped` returns the reason why the producer is closed.
+    pub(super) fn of(error: PushError, stopped: impl FnOnce() -> Stopped) -> Self {
         match error {
             PushError::Encode(error) => Self::Encode(error),
             PushError::TooLarge(error) => Self::TooLarge { len: error.len },
             PushError::Unreadable((peer, difference)) => Self::Unreadable { peer, difference },
-            PushError::Offline | PushError::Full | PushError::Closed => Self::Closed,
+            PushError::Offline | PushError::Full | PushError::Closed => Self::Closed(stopped()),
         }
     }
 }
 
 /// Nothing could be received at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TryRecvError {
     /// Nothing has arrived that was not taken.
     #[error("nothing has arrived")]
     Empty,
-    /// Nothing will arrive any more: the node has shut down.
-    #[error("the consumer has ended")]
-    Closed,
+    /// The consumer has stopped, and all its messages have been received.
+    #[error("the consumer is closed: {0}")]
+    Closed(Stopped),
 }

@@ -53,3 +53,4 @@ pub use view::{View, ViewBuilder};
 pub use crate::admin::inspection::{HistoryReport, StreamReport, UnreadReport};
 pub use crate::discovery::EventsLagged;
 pub use crate::task::events::Events;
+pub use crate::task::stopped::Stopped;

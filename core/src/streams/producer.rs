@@ -35,6 +35,7 @@ use crate::discovery::Error as DiscoveryError;
 use crate::meters::Direction;
 use crate::runtime::Clock;
 use crate::task::events::{BACKLOG, Events};
+use crate::task::stopped::Stopped;
 use crate::tickets::{TicketValidator, Validators};
 
 /// How often in a row a `Sink` is ready before it lets the executor's other tasks run: where nobody
@@ -88,7 +89,7 @@ impl<D: Datum> Producer<D> {
     /// [`TrySendError`], which gives the message back.
     pub fn try_send(&self, message: D) -> Result<(), TrySendError<D>> {
         if self.handle.is_none() {
-            return Err(TrySendError::Closed(message));
+            return Err(TrySendError::Closed(message, Stopped::Closed));
         }
         self.push(&message, false).map_err(|error| match error {
             PushError::Offline => TrySendError::Offline(message),
@@ -98,7 +99,7 @@ impl<D: Datum> Producer<D> {
                 difference,
             },
             PushError::Full => TrySendError::Full(message),
-            PushError::Closed => TrySendError::Closed(message),
+            PushError::Closed => TrySendError::Closed(message, self.why_closed()),
             PushError::Encode(error) => TrySendError::Encode { message, error },
             PushError::TooLarge(error) => TrySendError::TooLarge {
                 message,
@@ -146,7 +147,7 @@ impl<D: Datum> Producer<D> {
         } else {
             0
         };
-        sent.map_err(SendError::from)
+        sent.map_err(|error| SendError::of(error, || self.why_closed()))
     }
 
     fn push(&self, message: &D, force: bool) -> Result<(), PushError> {
@@ -158,10 +159,16 @@ impl<D: Datum> Producer<D> {
 }
 
 impl<D> Producer<D> {
+    /// Returns the reason why the queue is closed although this handle is open.
+    fn why_closed(&self) -> Stopped {
+        // During a shutdown, the queue closes while the worker is still draining it.
+        self.core.roster.stopped().unwrap_or(Stopped::ShutDown)
+    }
+
     /// Whether this handle may go on; now and then it lets the executor's other tasks run first.
     fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<Result<(), SendError>> {
         if self.handle.is_none() {
-            return Poll::Ready(Err(SendError::Closed));
+            return Poll::Ready(Err(SendError::Closed(Stopped::Closed)));
         }
         if self.ready >= READY_MAX {
             self.ready = 0;
@@ -228,16 +235,17 @@ impl<D: Datum> Sink<D> for Producer<D> {
         ready!(self.poll_turn(cx))?;
         let room = self.core.fanout.poll_room(cx, self.sender);
         self.ready = if room.is_ready() { self.ready + 1 } else { 0 };
-        room.map_err(SendError::from)
+        room.map_err(|error| SendError::of(error, || self.why_closed()))
     }
 
     fn start_send(self: Pin<&mut Self>, message: D) -> Result<(), SendError> {
         if self.handle.is_none() {
-            return Err(SendError::Closed);
+            return Err(SendError::Closed(Stopped::Closed));
         }
         // There was room when this handle was ready. Others may have taken it since: the queue then holds one
         // more for each handle.
-        self.push(&message, true).map_err(SendError::from)
+        self.push(&message, true)
+            .map_err(|error| SendError::of(error, || self.why_closed()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<(), SendError>> {
@@ -500,14 +508,16 @@ impl Streams {
     ///
     /// If this node already produces the stream, the result is another handle to that producer.
     /// Otherwise a producer with default settings is created. If that fails, the returned producer
-    /// is already closed; use [`producer`](Self::producer) to get the error.
+    /// is closed, and sending or awaiting a condition returns the reason. Use
+    /// [`producer`](Self::producer) to get the error immediately.
     #[must_use]
     pub fn produce<D: Datum>(&self) -> Producer<D> {
         match self.producer::<D>().build() {
             Ok(producer) | Err(ProducerError::AlreadyExists(producer)) => producer,
+            Err(ProducerError::ShuttingDown) => self.ended_producer(Stopped::ShutDown),
             Err(error) => {
                 tracing::warn!(%error, "a stream cannot be produced");
-                self.ended_producer()
+                self.ended_producer(Stopped::Failed(error.to_string()))
             }
         }
     }
@@ -687,7 +697,7 @@ impl Streams {
         Arc::new(Core::new(stream, queue, runtime, retire, events))
     }
 
-    fn ended_producer<D: Datum>(&self) -> Producer<D> {
+    fn ended_producer<D: Datum>(&self, reason: Stopped) -> Producer<D> {
         let nothing = Queue {
             capacity: Capacity::of(0),
             max_egress: None,
@@ -701,7 +711,7 @@ impl Streams {
         let (ended, _) = broadcast::channel(1);
         let core = self.core(D::stream_id(), &nothing, ended.downgrade());
         core.fanout.close();
-        core.roster.end();
+        core.roster.end(reason);
         Producer::new(Arc::new(Handle(core)))
     }
 }

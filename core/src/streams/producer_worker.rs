@@ -20,7 +20,7 @@ use super::condition::{Predicate, Subscribers};
 use super::handle::Streams;
 use super::request::{Event, Request};
 use super::roster::{Counters, Key, Line, Roster, SubscriptionState, entry};
-use super::shared::Core;
+use super::shared::{Core, stop_reason};
 use super::writer::{End, Grant, Verdict, serve, wait};
 use crate::discovery::{CatalogWatch, Discovery};
 use crate::meters::StreamMeter;
@@ -552,7 +552,7 @@ impl Drop for Worker {
             self.core.fanout.unsubscribe(*id);
         }
         self.core.roster.set(Roster::default());
-        self.core.roster.end();
+        self.core.roster.end(stop_reason(&self.streams.0.shutdown));
     }
 }
 

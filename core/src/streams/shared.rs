@@ -22,6 +22,7 @@ use super::folding::Folding;
 use super::roster::Roster;
 use crate::meters::Kept;
 use crate::runtime::Runtime;
+use crate::task::stopped::Stopped;
 use crate::task::watched::Watched;
 
 /// Keeps a producer open. The producer starts to drain when its last handle is dropped.
@@ -30,6 +31,17 @@ pub(super) struct Handle(pub(super) Arc<Core>);
 impl Drop for Handle {
     fn drop(&mut self) {
         self.0.retire.cancel();
+    }
+}
+
+/// Returns the reason why the worker of a producer or consumer is being dropped.
+pub(super) fn stop_reason(shutdown: &CancellationToken) -> Stopped {
+    if std::thread::panicking() {
+        Stopped::Failed("the task of the stream panicked; check its predicates".to_owned())
+    } else if shutdown.is_cancelled() {
+        Stopped::ShutDown
+    } else {
+        Stopped::Closed
     }
 }
 

@@ -24,7 +24,8 @@ use super::roster::Roster;
 use super::subscription::Subscription;
 use crate::runtime::{Runtime, run_blocking};
 use crate::task::events::Events;
-use crate::task::watched::Watched;
+use crate::task::stopped::Stopped;
+use crate::task::watched::{Edge, Watched};
 use crate::tickets::TicketValidator;
 use crate::watch;
 
@@ -73,9 +74,25 @@ impl<S> View<S> {
         self.states.lock().clone()
     }
 
-    /// Completes when a state has changed since the last call, or since the view was made; `false` where none will change any more, since the node has shut down. Cancellation safe.
-    pub async fn changed(&mut self) -> bool {
-        self.changes.changed().await.is_ok()
+    /// Waits until a state has changed since the last call, or since the view was created.
+    ///
+    /// # Errors
+    /// Returns [`Stopped`] if the node has shut down, or if folding or decoding has panicked.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn changed(&mut self) -> Result<(), Stopped> {
+        if self.changes.changed().await.is_ok() {
+            return Ok(());
+        }
+        let mut roster = Edge::new(self.roster.clone());
+        match poll_fn(|cx| roster.poll(cx, |_| false)).await {
+            // While the view exists, only a panic closes its consumer.
+            Err(Stopped::Closed) => Err(Stopped::Failed(
+                "the view panicked while it was folding or decoding a state".to_owned(),
+            )),
+            stopped => stopped,
+        }
     }
 
     /// Forgets the state of a producer that is gone. That of one which is there stays.

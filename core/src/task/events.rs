@@ -1,6 +1,14 @@
-//! Events of streams and groups, each to all who listen.
+//! Broadcast channels for the events of discovery, streams and groups.
 
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_core::Stream;
 use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
+use tokio_util::sync::ReusableBoxFuture;
 
 /// Events kept for who does not take them in time.
 pub(crate) const BACKLOG: usize = 100;
@@ -10,110 +18,81 @@ pub(crate) const BACKLOG: usize = 100;
 #[error("{0} events were dropped because they were not taken in time")]
 pub struct EventsLagged(pub u64);
 
-/// Receives what is told from now on. Handles have a weak sender: when the worker that tells the events drops its own, they
-/// end, whoever has a handle still.
-pub(crate) fn listen<E: Clone>(sender: &broadcast::WeakSender<E>) -> broadcast::Receiver<E> {
-    match sender.upgrade() {
-        Some(sender) => sender.subscribe(),
-        // Without a sender it ends at once.
-        None => broadcast::channel(1).1,
+/// An ordered [`Stream`] of the events of discovery, a producer, a consumer or a group.
+///
+/// A slow receiver never blocks the source. If it falls behind by more than the backlog (100
+/// events, or [as configured](crate::discovery::ConfigBuilder::with_events_backlog) for
+/// discovery), the stream yields [`EventsLagged`] and continues with the oldest retained event.
+/// The stream ends when the source stops on this node.
+pub struct Events<E>(ReusableBoxFuture<'static, Received<E>>);
+
+type Received<E> = (Result<E, RecvError>, broadcast::Receiver<E>);
+
+async fn receive<E: Clone>(mut receiver: broadcast::Receiver<E>) -> Received<E> {
+    (receiver.recv().await, receiver)
+}
+
+impl<E: Clone + Send + 'static> Events<E> {
+    /// Subscribes to future events. Handles hold a weak sender, so that the stream ends with the
+    /// worker even if a handle still exists.
+    pub(crate) fn new(sender: &broadcast::WeakSender<E>) -> Self {
+        let receiver = match sender.upgrade() {
+            Some(sender) => sender.subscribe(),
+            None => broadcast::channel(1).1,
+        };
+        Self(ReusableBoxFuture::new(receive(receiver)))
+    }
+
+    /// Waits for the next event. Returns `None` once the source has stopped on this node.
+    ///
+    /// # Errors
+    /// Returns [`EventsLagged`] if events were dropped. The next call returns the oldest retained
+    /// event.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn recv(&mut self) -> Option<Result<E, EventsLagged>> {
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 }
 
-/// What happens to a producer, a consumer or a group, in order.
-#[derive(Debug)]
-pub struct Events<E>(broadcast::Receiver<E>);
+impl<E: Clone + Send + 'static> Stream for Events<E> {
+    type Item = Result<E, EventsLagged>;
 
-impl<E: Clone> Events<E> {
-    pub(crate) fn new(sender: &broadcast::WeakSender<E>) -> Self {
-        Self(listen(sender))
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let (received, receiver) = ready!(self.0.poll(cx));
+        self.0.set(receive(receiver));
+        Poll::Ready(match received {
+            Ok(event) => Some(Ok(event)),
+            Err(RecvError::Lagged(count)) => Some(Err(EventsLagged(count))),
+            Err(RecvError::Closed) => None,
+        })
     }
+}
 
-    /// The next event, or `None` once what it is of has ended on this node. Cancellation safe.
-    ///
-    /// # Errors
-    /// [`EventsLagged`] in the place of events that were dropped, because more than 100 were not taken; the
-    /// next call goes on with the oldest kept.
-    pub async fn recv(&mut self) -> Result<Option<E>, EventsLagged> {
-        match self.0.recv().await {
-            Ok(event) => Ok(Some(event)),
-            Err(broadcast::error::RecvError::Closed) => Ok(None),
-            Err(broadcast::error::RecvError::Lagged(count)) => Err(EventsLagged(count)),
-        }
+impl<E> fmt::Debug for Events<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Events").finish_non_exhaustive()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::pin::Pin;
-    use std::sync::Arc;
+    use futures_util::{FutureExt, StreamExt};
 
-    use smalti_consensus::Index;
-    use smalti_consensus::keys::GroupKey;
-
-    use crate::collections::Map;
-    use crate::network::alone::Alone;
-
-    type Condition = Pin<Box<dyn Future<Output = bool>>>;
+    use super::*;
 
     #[test]
-    fn all_events_and_conditions_end_when_the_node_shuts_down() {
-        let runtime = Arc::new(Alone::default());
-        let network = runtime.node();
-        let (discovery, streams) = (network.discovery(), network.streams());
-        let (producer, consumer) = (streams.produce::<u64>(), streams.consume::<u64>());
-        let group = network.groups().with_key(GroupKey::from_bytes([1; 32]));
-        let group = runtime.run(group.join()).unwrap();
-        let map = runtime
-            .run(Map::<u64, u64>::builder(&network, "map").online_writer())
-            .unwrap();
-        let conditions = || -> Vec<(&str, Condition)> {
-            vec![
-                (
-                    "producer, subscribed",
-                    Box::pin(producer.when().subscribed()),
-                ),
-                ("producer, online", Box::pin(producer.when().online())),
-                (
-                    "consumer, subscribed",
-                    Box::pin(consumer.when().subscribed()),
-                ),
-                ("consumer, online", Box::pin(consumer.when().online())),
-                ("group, quorum lost", Box::pin(group.when().quorum_lost())),
-                (
-                    "group, committed",
-                    Box::pin(group.when().committed().reaches(Index(99))),
-                ),
-                ("map, quorum lost", Box::pin(map.when().quorum_lost())),
-                ("map, updated", Box::pin(map.when().updated())),
-            ]
-        };
-        let mut events = (
-            discovery.events(),
-            producer.events(),
-            consumer.events(),
-            group.events(),
-            map.events(),
-        );
-        let mut catalog = discovery.catalog_watch();
-        let before = conditions();
-        runtime.run(network.shutdown());
-
-        runtime.run(async { while events.0.recv().await != Ok(None) {} });
-        runtime.run(async { while events.1.recv().await != Ok(None) {} });
-        runtime.run(async { while events.2.recv().await != Ok(None) {} });
-        runtime.run(async { while events.3.recv().await != Ok(None) {} });
-        runtime.run(async { while events.4.recv().await != Ok(None) {} });
-        runtime.run(async { while catalog.changed().await.is_ok() {} });
-        for (name, mut condition) in before.into_iter().chain(conditions()) {
-            let ended = runtime.run_without("", async { while condition.as_mut().await {} });
-            assert!(ended.is_some(), "{name}");
+    fn the_stream_reports_lag_and_continues_until_the_sender_is_dropped() {
+        let (sender, _) = broadcast::channel(2);
+        let mut events = Events::new(&sender.downgrade());
+        assert_eq!(events.recv().now_or_never(), None);
+        for event in 1..=5 {
+            sender.send(event).unwrap();
         }
-        // A receiver that begins to listen now hears that it is over.
-        assert_eq!(runtime.run(discovery.events().recv()), Ok(None));
-        assert_eq!(runtime.run(producer.events().recv()), Ok(None));
-        assert_eq!(runtime.run(consumer.events().recv()), Ok(None));
-        assert_eq!(runtime.run(group.events().recv()), Ok(None));
-        assert!(runtime.run(group.when().offline()));
+        drop(sender);
+        let received = events.by_ref().collect::<Vec<_>>().now_or_never();
+        assert_eq!(received, Some(vec![Err(EventsLagged(3)), Ok(4), Ok(5)]));
+        assert_eq!(events.recv().now_or_never(), Some(None));
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod clock;
 pub(crate) mod driver;
 pub(crate) mod events;
 pub mod select;
+pub(crate) mod stopped;
 pub(crate) mod tasks;
 pub(crate) mod timer;
 pub mod watch;

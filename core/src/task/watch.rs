@@ -10,7 +10,7 @@
 //! let (sender, mut receiver) = watch::channel(1);
 //! sender.send_replace(2);
 //! assert_eq!(*receiver.wait_for(|value| *value > 1).await?, 2);
-//! # Ok::<(), watch::Ended>(())
+//! # Ok::<(), watch::Stopped>(())
 //! # }).unwrap().unwrap();
 //! ```
 
@@ -21,10 +21,7 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use smalti_base::sync::IgnorePoison;
 use tokio::sync::Notify;
 
-/// All senders are gone, so the value never changes again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the value that is watched never changes again: its senders are gone")]
-pub struct Ended;
+pub use super::stopped::Stopped;
 
 struct Shared<T> {
     state: RwLock<State<T>>,
@@ -164,8 +161,8 @@ impl<T> Receiver<T> {
     /// Completes when there is a value that this receiver has not seen, and takes it as seen. Cancellation safe.
     ///
     /// # Errors
-    /// [`Ended`] where the last value is seen and all senders are gone.
-    pub async fn changed(&mut self) -> Result<(), Ended> {
+    /// Returns [`Stopped::Closed`] if the last value has been seen and all senders were dropped.
+    pub async fn changed(&mut self) -> Result<(), Stopped> {
         loop {
             // Before the look at the value, so that no change falls between the two.
             let changed = self.shared.changed.notified();
@@ -176,7 +173,7 @@ impl<T> Receiver<T> {
                     return Ok(());
                 }
                 if state.senders == 0 {
-                    return Err(Ended);
+                    return Err(Stopped::Closed);
                 }
             }
             changed.await;
@@ -186,11 +183,11 @@ impl<T> Receiver<T> {
     /// Completes when `condition` holds of the value, and gives it, which is then seen. Cancellation safe.
     ///
     /// # Errors
-    /// [`Ended`] where the condition does not hold of the last value and all senders are gone.
+    /// Returns [`Stopped::Closed`] if all senders were dropped and the last value does not match.
     pub async fn wait_for(
         &mut self,
         mut condition: impl FnMut(&T) -> bool,
-    ) -> Result<Ref<'_, T>, Ended> {
+    ) -> Result<Ref<'_, T>, Stopped> {
         loop {
             // Before the look at the value, so that no change falls between the two.
             let changed = self.shared.changed.notified();
@@ -201,7 +198,7 @@ impl<T> Receiver<T> {
                     return Ok(Ref(state));
                 }
                 if state.senders == 0 {
-                    return Err(Ended);
+                    return Err(Stopped::Closed);
                 }
             }
             changed.await;
@@ -335,7 +332,10 @@ mod tests {
         assert_eq!(receiver.clone().changed().now_or_never(), Some(Ok(())));
         drop(sender);
         assert_eq!(receiver.changed().now_or_never(), Some(Ok(())));
-        assert_eq!(receiver.changed().now_or_never(), Some(Err(Ended)));
+        assert_eq!(
+            receiver.changed().now_or_never(),
+            Some(Err(Stopped::Closed))
+        );
         let met = receiver
             .wait_for(|value| *value == 2)
             .now_or_never()
@@ -345,6 +345,6 @@ mod tests {
             .wait_for(|value| *value == 3)
             .now_or_never()
             .unwrap();
-        assert_eq!(never.map(|value| *value), Err(Ended));
+        assert_eq!(never.map(|value| *value), Err(Stopped::Closed));
     }
 }

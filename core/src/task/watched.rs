@@ -7,13 +7,15 @@ use std::task::{Context, Poll, Waker};
 
 use smalti_base::sync::IgnorePoison;
 
+use super::stopped::Stopped;
+
 /// A value, and who is to be woken when it changes.
 pub(crate) struct Watched<T>(Mutex<Inner<T>>);
 
 struct Inner<T> {
     value: T,
-    /// The value changes no more.
-    has_ended: bool,
+    /// Set once the value can no longer change.
+    stopped: Option<Stopped>,
     /// By the number of the watcher, so that they are woken in the order in which they came.
     wakers: BTreeMap<u64, Waker>,
     watchers: u64,
@@ -23,7 +25,7 @@ impl<T: Clone> Watched<T> {
     pub(crate) const fn new(value: T) -> Self {
         Self(Mutex::new(Inner {
             value,
-            has_ended: false,
+            stopped: None,
             wakers: BTreeMap::new(),
             watchers: 0,
         }))
@@ -43,10 +45,15 @@ impl<T: Clone> Watched<T> {
         wakers.into_values().for_each(Waker::wake);
     }
 
-    /// Says that the value changes no more, and wakes all who wait.
-    pub(crate) fn end(&self) {
+    /// Returns the reason why the value can no longer change, if there is one.
+    pub(crate) fn stopped(&self) -> Option<Stopped> {
+        self.lock().stopped.clone()
+    }
+
+    /// Marks the value as final and wakes all watchers.
+    pub(crate) fn end(&self, reason: Stopped) {
         let mut inner = self.lock();
-        inner.has_ended = true;
+        inner.stopped = Some(reason);
         let wakers = std::mem::take(&mut inner.wakers);
         drop(inner);
         wakers.into_values().for_each(Waker::wake);
@@ -59,11 +66,11 @@ impl<T: Clone> Watched<T> {
         inner.watchers
     }
 
-    /// The value, after whose next change `watcher` is woken, and whether it changes no more.
-    fn watch(&self, watcher: u64, cx: &Context<'_>) -> (T, bool) {
+    /// Returns the value and the stop reason, and wakes `watcher` after the next change.
+    fn watch(&self, watcher: u64, cx: &Context<'_>) -> (T, Option<Stopped>) {
         let mut inner = self.lock();
         inner.wakers.insert(watcher, cx.waker().clone());
-        (inner.value.clone(), inner.has_ended)
+        (inner.value.clone(), inner.stopped.clone())
     }
 
     /// Wakes `watcher` no more.
@@ -99,25 +106,38 @@ impl<T: Clone> Edge<T> {
         self.watched.get()
     }
 
-    /// The present value, after whose next change the task is woken, and whether it changes no more.
-    pub(crate) fn watch(&mut self, cx: &Context<'_>) -> (T, bool) {
+    /// Returns the value and the stop reason, and wakes the task after the next change.
+    pub(crate) fn watch(&mut self, cx: &Context<'_>) -> (T, Option<Stopped>) {
         self.watched.watch(self.watcher, cx)
     }
 
-    /// Ready with `true` when `is_met` becomes true, or is at the first poll; with `false` when it cannot become
-    /// true any more, since the value has ended.
-    pub(crate) fn poll(&mut self, cx: &Context<'_>, is_met: impl FnOnce(&T) -> bool) -> Poll<bool> {
-        let (value, has_ended) = self.watch(cx);
+    /// Succeeds if `is_met` is true at the first poll, and then each time it becomes true.
+    /// Otherwise fails once the value is final.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &Context<'_>,
+        is_met: impl FnOnce(&T) -> bool,
+    ) -> Poll<Result<(), Stopped>> {
+        let (value, stopped) = self.watch(cx);
         let is_met = is_met(&value);
-        if is_met && !std::mem::replace(&mut self.was_met, is_met) {
-            return Poll::Ready(true);
-        }
-        self.was_met = is_met;
-        if has_ended {
-            Poll::Ready(false)
-        } else {
-            Poll::Pending
-        }
+        let was_met = std::mem::replace(&mut self.was_met, is_met);
+        outcome((is_met && !was_met).then_some(()), stopped)
+    }
+}
+
+/// Returns the outcome of a wait. A result that is available takes precedence over a stop.
+pub(crate) fn outcome<T>(result: Option<T>, stopped: Option<Stopped>) -> Poll<Result<T, Stopped>> {
+    match (result, stopped) {
+        (Some(result), _) => Poll::Ready(Ok(result)),
+        (None, Some(reason)) => Poll::Ready(Err(reason)),
+        (None, None) => Poll::Pending,
+    }
+}
+
+/// A clone has its own waker and has not been polled yet.
+impl<T: Clone> Clone for Edge<T> {
+    fn clone(&self) -> Self {
+        Self::new(self.watched.clone())
     }
 }
 

@@ -123,22 +123,17 @@ async fn run_one(options: &Options, work: impl AsyncFnOnce(&Network) -> Result<(
 async fn matches(network: &Network) -> Result<()> {
     let group = matcher::join(network).await?;
     smalti::select! {
-        () = matcher::run(network, &group) => (),
-        () = tells_when_it_leads(&group) => (),
+        () = matcher::run(network, &group) => Ok(()),
+        stopped = tells_when_it_leads(&group) => stopped,
     }
-    Ok(())
 }
 
 /// Prints a line each time that this matcher becomes the leader.
-async fn tells_when_it_leads(group: &Group<Exchange>) {
+async fn tells_when_it_leads(group: &Group<Exchange>) -> Result<()> {
     loop {
-        if !group.when().is_leader().await {
-            return;
-        }
+        group.when().is_leader().await?;
         println!("leads");
-        if !group.when().is_follower().await {
-            return;
-        }
+        group.when().is_follower().await?;
     }
 }
 
@@ -229,7 +224,7 @@ async fn run_all(options: &Options) -> Result<()> {
     }
     for matcher in &matchers {
         while matcher.group.status().voters.len() < MATCHERS {
-            matcher.group.when().committed().await;
+            matcher.group.when().committed().await?;
         }
     }
     println!(

@@ -203,7 +203,7 @@ async fn read(writer: PeerAddr) {
     );
     std::io::stdout().flush().expect("the writer reads it");
     // Until the writer has gone.
-    reader.when().offline().await;
+    reader.when().offline().await.expect("still running");
     network.shutdown().await;
 }
 
@@ -224,7 +224,9 @@ pub(crate) async fn crowd() {
         let start = Instant::now();
         let written = writer.insert(number, number).await;
         let version = written.expect("a majority is up").version;
-        join_all(readers.iter().map(|it| it.when().reaches(version))).await;
+        futures_util::future::try_join_all(readers.iter().map(|it| it.when().reaches(version)))
+            .await
+            .expect("still running");
         times.push(start.elapsed());
     }
     times.sort_unstable();
@@ -233,7 +235,9 @@ pub(crate) async fn crowd() {
     let rate = write_for(&writer, SPAN).await;
     let written = start.elapsed();
     let last = writer.insert(0, 0).await.expect("a majority is up").version;
-    join_all(readers.iter().map(|it| it.when().reaches(last))).await;
+    futures_util::future::try_join_all(readers.iter().map(|it| it.when().reaches(last)))
+        .await
+        .expect("still running");
     println!(
         "  {READERS} readers in one process: insert until all have it: p50 {p50:.0?}  p99 {p99:.0?}"
     );

@@ -146,7 +146,12 @@ async fn visible(cluster: &Cluster) {
         let start = Instant::now();
         let written = cluster.writer.insert(number, number).await;
         let written = written.expect("a majority is up");
-        cluster.reader.when().reaches(written.version).await;
+        cluster
+            .reader
+            .when()
+            .reaches(written.version)
+            .await
+            .expect("still running");
         assert_eq!(cluster.reader.get(&number), Some(number));
         times.push(start.elapsed());
     }
@@ -192,7 +197,8 @@ async fn rates(cluster: &Cluster) {
             .reader
             .when()
             .reaches(last.expect("something was written"))
-            .await;
+            .await
+            .expect("still running");
         let rate = written as f64 / start.elapsed().as_secs_f64();
         let cost = (processor_time() - since).as_secs_f64() * 1e6 / written as f64;
         let what = if entries == 1 {

@@ -24,7 +24,7 @@ pub(crate) fn members() -> Vec<Duration> {
             let first = members.first().map(|(network, _)| network);
             members.push(member(first, &scratch, number).await);
         }
-        members[0].1.when().online().await;
+        members[0].1.when().online().await.expect("still running");
         let leader = members.iter().find(|(_, group)| group.is_leader());
         let leader = leader.map_or(&members[0].1, |(_, group)| group);
         while leader.status().commands < COMMANDS {
@@ -39,7 +39,12 @@ pub(crate) fn members() -> Vec<Duration> {
             let catches_up = async {
                 let (committed, start) = (leader.committed(), Instant::now());
                 let (network, group) = member(Some(&members[0].0), &scratch, number).await;
-                group.when().committed().reaches(committed).await;
+                group
+                    .when()
+                    .committed()
+                    .reaches(committed)
+                    .await
+                    .expect("still running");
                 times.push(start.elapsed());
                 (network, group)
             };

@@ -189,7 +189,7 @@ impl Cluster {
         let started = Instant::now();
         let groups = join_all(networks.iter().map(|network| join(network, storage))).await;
         for group in &groups {
-            group.when().online().await;
+            group.when().online().await.expect("still running");
         }
         let joined_in = started.elapsed();
         // All vote before anything is measured.
@@ -198,7 +198,7 @@ impl Cluster {
             if voters == NODES {
                 break;
             }
-            groups[0].when().committed().await;
+            groups[0].when().committed().await.expect("still running");
         }
         let mut members: Vec<_> = networks.into_iter().zip(groups).collect();
         members.sort_by_key(|(_, group)| !group.is_leader());
@@ -363,7 +363,8 @@ async fn latency(cluster: &Cluster) {
                 .when()
                 .committed()
                 .reaches(executed.version.index)
-                .await;
+                .await
+                .expect("still running");
         }
     });
     report("applied on every member", since, everywhere.await);
@@ -428,7 +429,7 @@ async fn leader_leaves(mut cluster: Cluster) {
     let old = survivor.leader();
     let changed = survivor.when().leader_changed();
     if old == survivor.leader() {
-        changed.await;
+        changed.await.expect("still running");
     }
     survivor.execute(Add(1)).await.expect("a majority is up");
     println!("  leader leaves: next commit after {:.1?}", start.elapsed());
@@ -454,9 +455,9 @@ fn apart() -> Vec<(Runtime, Network, Group<Counter>)> {
     for (runtime, _, group) in &members {
         runtime.block_on(async {
             while group.status().voters.len() < NODES {
-                group.when().committed().await;
+                group.when().committed().await.expect("still running");
             }
-            group.when().online().await;
+            group.when().online().await.expect("still running");
         });
     }
     members
@@ -525,12 +526,12 @@ fn many_groups() {
             }
         }
         for group in &groups {
-            group.when().online().await;
+            group.when().online().await.expect("still running");
         }
         let online = start.elapsed();
         for group in &groups {
             while group.status().voters.len() < 5 {
-                group.when().committed().await;
+                group.when().committed().await.expect("still running");
             }
         }
         let memberships = groups.len();

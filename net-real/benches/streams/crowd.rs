@@ -26,7 +26,12 @@ pub(crate) async fn measure() {
         .map(|node| node.streams().consume::<Raw>())
         .collect();
     let started = Instant::now();
-    producer.when().subscribed().minimum_of(CONSUMERS + 1).await;
+    producer
+        .when()
+        .subscribed()
+        .minimum_of(CONSUMERS + 1)
+        .await
+        .expect("still running");
     println!(
         "{} consumer nodes in one process: subscribed after {:.1?}, {:.1} MiB of memory each node",
         CONSUMERS + 1,
@@ -72,7 +77,7 @@ pub(crate) async fn measure() {
 /// How often a producer has dropped a consumer because it took nothing: one that takes nothing hears of nothing either.
 pub(crate) async fn drops(events: &mut streams::Events<ProducerEvent>) -> u64 {
     let mut drops = 0;
-    while let Ok(Ok(Some(event))) = tokio::time::timeout(Duration::ZERO, events.recv()).await {
+    while let Ok(Some(Ok(event))) = tokio::time::timeout(Duration::ZERO, events.recv()).await {
         if let ProducerEvent::Unsubscribed { code, .. } = event {
             drops += u64::from(code == Some(network::CloseCode::STREAM_TOO_SLOW));
         }

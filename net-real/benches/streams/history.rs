@@ -123,7 +123,7 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
     }
     let mut producer = producer.build().expect("the first of its stream");
     let mut consumer = to.streams().consume::<Raw>();
-    producer.when().subscribed().await;
+    producer.when().subscribed().await.expect("still running");
     let message = Raw::from(vec![7; len]);
     let before = KEPT_BYTES / len as u64;
     let mut took = Duration::ZERO;

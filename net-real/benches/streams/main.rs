@@ -193,7 +193,12 @@ async fn streams(len: usize, messages: usize, consumers: usize, calls: Calls) ->
             to
         }));
     }
-    producer.when().subscribed().minimum_of(consumers).await;
+    producer
+        .when()
+        .subscribed()
+        .minimum_of(consumers)
+        .await
+        .expect("still running");
     let message = Raw::from(vec![7; len]);
     let started = Instant::now();
     // In a task, as bare quinn is written to.
@@ -353,7 +358,7 @@ async fn latency() -> Vec<Duration> {
     let to = node(Some(&from)).await;
     let producer = from.streams().produce::<Raw>();
     let mut consumer = to.streams().consume::<Raw>();
-    producer.when().subscribed().await;
+    producer.when().subscribed().await.expect("still running");
     let origin = Instant::now();
     let reader = tokio::spawn(async move {
         let mut delays = Vec::with_capacity(LATENCY_MESSAGES);

@@ -23,7 +23,12 @@ async fn stopped() {
     let mut producer = from.streams().produce::<Raw>();
     let mut consumer = to.streams().consume::<Raw>();
     let _stopped = to.streams().consume::<Raw>();
-    producer.when().subscribed().minimum_of(2).await;
+    producer
+        .when()
+        .subscribed()
+        .minimum_of(2)
+        .await
+        .expect("still running");
     let mut events = producer.events();
     let reader = tokio::spawn(async move {
         for sequence in 0..MILLIONS * 1_000_000 {
@@ -60,7 +65,7 @@ async fn idle() {
     let to = node(Some(&from)).await;
     let producer = from.streams().produce::<Raw>();
     let first = to.streams().consume::<Raw>();
-    producer.when().subscribed().await;
+    producer.when().subscribed().await.expect("still running");
     let before = resident();
     let others: Vec<_> = (0..SUBSCRIPTIONS)
         .map(|_| to.streams().consume::<Raw>())
@@ -69,7 +74,8 @@ async fn idle() {
         .when()
         .subscribed()
         .minimum_of(SUBSCRIPTIONS + 1)
-        .await;
+        .await
+        .expect("still running");
     println!(
         "an idle subscription: {:.1} KiB, both ends together",
         (resident() - before) / SUBSCRIPTIONS as f64

@@ -194,7 +194,7 @@ async fn a_consumer_is_notified_of_a_message_in_a_corrupt_history() {
             let producer = producer.with_history(History::durable("orders"));
             let producer = producer.build().unwrap();
             for number in numbers {
-                bounded(producer.when().online()).await;
+                bounded(producer.when().online()).await.unwrap();
                 producer.try_send(message(number)).unwrap();
                 bounded(producer.synced()).await.unwrap();
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, try_join};
 use smalti::declare::FunctionDef;
 use smalti::functions::CallError;
 use smalti::{Network, function};
@@ -26,9 +26,10 @@ async fn calls_to_a_function_that_does_not_keep_up_hold_up_no_others() {
     );
     soon(
         "the handlers are found",
-        join(wait.available(), double.available()),
+        try_join(wait.available(), double.available()),
     )
-    .await;
+    .await
+    .unwrap();
     // More than one connection carries streams.
     let wait = wait.with_timeout(Duration::from_secs(3_600));
     let flood = tokio::spawn(async move { join_all((0..5_000).map(|it| wait.call(it))).await });

@@ -81,7 +81,9 @@ async fn a_scrape_has_what_is_documented_and_nothing_else() {
     soon("a strong read", prices.strong()).await.unwrap();
     let mut trades = first.streams().produce::<Trade>();
     let mut consumer = second.streams().consume::<Trade>();
-    soon("a consumer", trades.when().online()).await;
+    soon("a consumer", trades.when().online())
+        .await
+        .expect("still running");
     for number in 0..10 {
         soon("sending", trades.send(trade(number))).await.unwrap();
         soon("a trade", consumer.next()).await.unwrap();

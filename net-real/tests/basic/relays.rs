@@ -59,7 +59,7 @@ async fn nodes_reach_each_other_through_a_relay_until_they_find_a_straight_way()
     let mut consumer = b.node.streams().consume::<u32>();
     let mut producer = a.node.streams().produce::<u32>();
     let subscribed = producer.when().subscribed();
-    timeout(PATIENCE, subscribed).await.unwrap();
+    timeout(PATIENCE, subscribed).await.unwrap().unwrap();
     let mut numbers = 0..;
     let mut pass = async |count| {
         for number in numbers.by_ref().take(count) {

@@ -446,7 +446,12 @@ async fn a_proof_of_the_write_key_of_another_connection_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_the_write_key_that_speaks_as_a_writer_loses_its_link() {
     let pair = Pair::with_write_key(Some(WRITE_KEY)).await;
-    pair.node.joined.when().online().await;
+    pair.node
+        .joined
+        .when()
+        .online()
+        .await
+        .expect("still running");
     let before = pair.node.joined.status();
     let request = VoteRequest {
         term: Term(1_000),

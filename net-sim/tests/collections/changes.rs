@@ -90,13 +90,13 @@ fn what_is_acknowledged_at_one_host_is_awaited_at_another() {
                     let updated = versions.when().updated();
                     match versions.get(&number) {
                         Some(version) => break version,
-                        None => assert!(updated.await, "the map stays open"),
+                        None => updated.await?,
                     }
                 };
-                map.when().reaches(version).await;
+                map.when().reaches(version).await?;
                 assert_eq!(map.get(&number), Some(number));
             }
-            map.when().online().await;
+            map.when().online().await?;
             Ok(())
         });
     simulation.run().unwrap();

@@ -76,7 +76,7 @@ async fn auditor(network: Network, made: Rc<Cell<u32>>) -> AppResult {
             "there are {sum} in {view:?}"
         );
         select! {
-            _ = next => {},
+            updated = next => updated?,
             () = clock.sleep(Duration::from_secs(1)) => {},
         }
     }

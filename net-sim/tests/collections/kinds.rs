@@ -63,7 +63,7 @@ fn a_vec_tells_each_writer_what_became_of_its_operation() {
             let items = Items::builder(&network, ID).online_reader().await?;
             let mut updated = items.when().updated();
             while items.back().as_deref() != Some("z") {
-                (&mut updated).await;
+                (&mut updated).await?;
             }
             assert!(items.iter().eq(["c", "a", "z"]));
             assert_eq!(items.front().as_deref(), Some("c"));
@@ -115,7 +115,7 @@ fn what_is_popped_from_a_queue_goes_to_one_host_alone() {
                 }
                 let mut updated = queue.when().updated();
                 while queue.is_empty() && popped.borrow().is_empty() {
-                    (&mut updated).await;
+                    (&mut updated).await?;
                 }
                 while popped.borrow().len() < ENTRIES {
                     let from_below = name != "b";
@@ -265,7 +265,7 @@ fn no_exchange_is_lost_between_hosts() {
             let cell = Cell::<u64>::builder(&network, ID).online_writer().await?;
             count(&cell, TIMES).await?;
             while cell.strong().await?.read() < Some(&(TIMES * HOSTS.len() as u64)) {
-                cell.when().updated().await;
+                cell.when().updated().await?;
             }
             assert_eq!(cell.read(), Some(TIMES * HOSTS.len() as u64));
             Ok(())

@@ -52,7 +52,7 @@ fn what_each_writes_all_read_in_the_same_order() {
                 assert_eq!(written.output, None);
                 // A write that has returned is there.
                 assert_eq!(map.get(&key(name, number)), Some(number));
-                map.when().reaches(written).await;
+                map.when().reaches(written).await?;
             }
             stay(map).await
         });
@@ -75,7 +75,7 @@ fn what_each_writes_all_read_in_the_same_order() {
                     if entries.len() == WRITERS.len() * KEYS as usize {
                         break;
                     }
-                    (&mut updated).await;
+                    (&mut updated).await?;
                 }
                 assert!(map.iter().eq(expected(&WRITERS)));
                 assert!(map.keys().eq(map.view().keys().cloned()));

@@ -44,7 +44,7 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
             // For ever, so that there is something to follow.
             map.insert(AFTER + map.len() as u32, value).await?;
             sleep(Duration::from_millis(200)).await;
-        } else if let Ok(Some(GroupEvent::Discarded(discarded))) = events.recv().await {
+        } else if let Some(Ok(GroupEvent::Discarded(discarded))) = events.recv().await {
             let given_up = map.given_up(&discarded)?;
             assert!(given_up.iter().eq([(&0, &value), (&1, &value)]));
             return stay(map).await;
@@ -131,7 +131,7 @@ async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
     map.extend([(0, 1), (1, 2), (AFTER, 2)]).await?;
     let changed = map.when().generation_changed();
     done.set(done.get() + 1);
-    changed.await;
+    changed.await?;
     let changes = map.take_generation_changes();
     let [change] = &changes[..] else {
         return Err(format!("{changes:?}").into());

@@ -50,7 +50,7 @@ fn who_is_online_has_what_was_there_when_it_found_the_leader() {
                 sleep(Duration::from_millis(100)).await;
             }
             let map = Long::reader(&network, ID).await?;
-            map.when().online().await;
+            map.when().online().await?;
             assert_eq!(map.len() as u64, ENTRIES);
             Ok(())
         }

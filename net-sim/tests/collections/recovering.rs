@@ -39,7 +39,7 @@ async fn live(network: Network, key: u32, board: Board) -> AppResult {
     }
     assert_eq!(map.missing_writers(), None);
     board.complete.set(board.complete.get() + 1);
-    map.when().quorum_lost().await;
+    map.when().quorum_lost().await?;
     let missing = map.missing_writers().ok_or("nobody is missing")?;
     assert_eq!(missing.len(), 2);
     let changed = map.when().generation_changed();
@@ -47,7 +47,7 @@ async fn live(network: Network, key: u32, board: Board) -> AppResult {
     sleep(Duration::from_secs(30)).await;
     assert!(!changed.is_condition_met());
     map.recover();
-    changed.await;
+    changed.await?;
     let changes = map.take_generation_changes();
     let [change] = &changes[..] else {
         return Err(format!("{changes:?}").into());

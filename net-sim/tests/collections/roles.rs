@@ -33,7 +33,7 @@ fn reading() -> CollectionConfig {
 /// Waits until the reader has this value.
 async fn has(map: &MapReader<u32, u32>, key: u32, value: u32) {
     while map.get(&key) != Some(value) {
-        map.when().updated().await;
+        map.when().updated().await.expect("still running");
     }
 }
 

@@ -172,7 +172,7 @@ fn a_reader_of_other_keys_learns_it_from_the_first_write() {
     let simulation = Simulation::new(133)
         .service("a", |network| async move {
             let map = Before::writer(&network, ID).await?;
-            map.when().online().await;
+            map.when().online().await?;
             sleep(Duration::from_secs(20)).await;
             let error = After::writer(&network, ID).await.err();
             assert!(
@@ -184,8 +184,8 @@ fn a_reader_of_other_keys_learns_it_from_the_first_write() {
         })
         .host("reader", |network| async move {
             let map = After::reader(&network, ID).await?;
-            map.when().online().await;
-            map.when().offline().await;
+            map.when().online().await?;
+            map.when().offline().await?;
             assert!(matches!(map.status().stopped, Some(Stopped::Refused(_))));
             assert_eq!(map.online().await, Err(OpenError::Schema(conflict())));
             assert!(map.is_empty(), "what cannot be read is not shown");

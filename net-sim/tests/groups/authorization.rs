@@ -246,7 +246,7 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
                         .writer()
                         .await?;
                     assert!(timeout(secs(200), map.when().online()).await.is_err());
-                    map.when().online().await;
+                    map.when().online().await?;
                     assert!(is_deleted.get());
                     assert_eq!(map.get(&0), None);
                     map.insert(1, 2).await?;

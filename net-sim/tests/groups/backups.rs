@@ -181,9 +181,9 @@ async fn add(network: Network, name: &'static str, shared: Poisoned) -> AppResul
         .join()
         .await?;
     let write = async {
-        group.when().online().await;
+        group.when().online().await?;
         while group.status().voters.len() < 3 {
-            group.when().committed().await;
+            group.when().committed().await?;
         }
         if name == "a" && shared.entry.borrow().is_none() {
             group.execute(30).await?;
@@ -297,7 +297,7 @@ fn a_group_without_a_state_has_a_backup() {
     let simulation = Simulation::new(4).host("a", |network| async move {
         let group = network.groups().with_key(GroupKey::from_bytes([7; 32]));
         let group = group.with_state_machine(NoOp::default()).join().await?;
-        group.when().online().await;
+        group.when().online().await?;
         let backup = network.groups().backup(group.id()).await?;
         network.groups().restore(group.id(), &backup).await?;
         Ok(())

@@ -127,7 +127,7 @@ fn the_node_at_the_address_may_be_given_it_too() {
             let notes = own.clone();
             async move {
                 let group = join(&network).await?;
-                group.when().online().await;
+                group.when().online().await?;
                 write(&group, "door", 0..1, &notes).await?;
                 std::future::pending().await
             }

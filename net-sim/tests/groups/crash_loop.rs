@@ -16,7 +16,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 async fn writes(network: Network, name: &'static str) -> AppResult {
     let group = join(&network).await?;
     while group.status().voters.len() < 3 {
-        group.when().committed().await;
+        group.when().committed().await?;
     }
     let generation = group.status().generation;
     for number in 0..400 {

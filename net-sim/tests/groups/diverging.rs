@@ -86,7 +86,7 @@ async fn work(network: Network, host: usize, too_much: u64, told: Rc<RefCell<Tol
     let group = group.join().await?;
     let mut events = group.events();
     let watching = async {
-        while let Ok(Some(event)) = events.recv().await {
+        while let Some(Ok(event)) = events.recv().await {
             match event {
                 GroupEvent::Stopped(why) => told.borrow_mut().stopped.push((host, why)),
                 GroupEvent::Diverged(..) => told.borrow_mut().diverged.push(host),
@@ -95,7 +95,7 @@ async fn work(network: Network, host: usize, too_much: u64, told: Rc<RefCell<Tol
         }
     };
     let writing = async {
-        while group.when().online().await {
+        while group.when().online().await.is_ok() {
             if group.execute(()).await.is_ok() {
                 told.borrow_mut().acknowledged[host] += 1;
             }

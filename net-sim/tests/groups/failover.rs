@@ -28,7 +28,7 @@ enum Fault {
 async fn work(network: Network, name: &'static str, notes: Notes) -> AppResult {
     let group = join_with(&network, Storage::InMemory, ConsensusConfig::default()).await?;
     for number in 0.. {
-        group.when().online().await;
+        group.when().online().await?;
         let line = Line {
             host: name.to_owned(),
             number,

@@ -19,7 +19,7 @@ async fn lines(group: &Group<Journal>, count: usize) -> Result<Vec<Line>, QueryE
         if lines.result.len() >= count {
             return Ok(lines.result);
         }
-        more.await;
+        more.await.expect("still running");
     }
 }
 
@@ -30,10 +30,10 @@ fn three_hosts_form_a_group_and_come_to_the_same_history() {
         .fold(Simulation::new(1), |simulation, name| {
             simulation.host(name, move |network| async move {
                 let group = join(&network).await?;
-                group.when().online().await;
+                group.when().online().await?;
                 // Nobody has what all wait for, and leaves again, before this one has written.
                 while group.status().voters.len() < HOSTS.len() {
-                    group.when().committed().await;
+                    group.when().committed().await?;
                 }
                 let notes = Notes::default();
                 write(&group, name, 0..LINES, &notes).await?;
@@ -56,7 +56,7 @@ fn three_hosts_form_a_group_and_come_to_the_same_history() {
 fn a_lone_host_is_a_group() {
     let simulation = Simulation::new(2).host("a", |network| async move {
         let group = join(&network).await?;
-        group.when().is_leader().await;
+        group.when().is_leader().await?;
         let notes = Notes::default();
         write(&group, "a", 0..3, &notes).await?;
         assert_eq!(group.query((), Strong).await?.len(), 3);
@@ -74,7 +74,7 @@ fn many_commands_are_executed_in_their_order() {
                 let group = join(&network).await?;
                 // The creator could otherwise finish and exit before the others have joined.
                 while group.status().voters.len() < HOSTS.len() {
-                    group.when().committed().await;
+                    group.when().committed().await?;
                 }
                 if name == "a" {
                     let line = |number| Line {
@@ -110,7 +110,7 @@ fn the_group_goes_on_without_its_leader() {
             async move {
                 let group = join(&network).await?;
                 loop {
-                    group.when().leader_changed().await;
+                    group.when().leader_changed().await?;
                     let leader = group.leader();
                     let leader = peers.iter().find(|(peer, _)| Some(*peer) == leader);
                     notes.follow(name, leader.map(|(_, host)| (*host).to_owned()));
@@ -147,7 +147,7 @@ fn a_group_without_a_state_machine_elects_a_leader() -> AppResult {
     for name in HOSTS {
         simulation = simulation.host(name, |network| async move {
             let group: Group<NoOp> = network.groups().with_key(key()).join().await?;
-            group.when().leader_elected().await;
+            group.when().leader_elected().await?;
             group.execute(()).await?;
             Ok(())
         });
@@ -163,9 +163,9 @@ fn a_node_with_another_storage_is_named_on_both_sides_and_creates_no_group() {
         simulation = simulation.host(name, |network| async move {
             let group = join_with(&network, Storage::InMemory, ConsensusConfig::default()).await?;
             let mut events = group.events();
-            group.when().online().await;
+            group.when().online().await?;
             loop {
-                if let Some(GroupEvent::Differs(_, difference)) = events.recv().await? {
+                if let Some(GroupEvent::Differs(_, difference)) = events.recv().await.transpose()? {
                     let text = difference.to_string();
                     assert!(text.contains("in memory, the other one on disk"), "{text}");
                     // It is to find this node here.

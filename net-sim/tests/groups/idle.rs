@@ -154,10 +154,10 @@ impl Host {
             Request::ReadAtLeader | Request::ReadAtFollower | Request::ReadAtLearner => {
                 group.query((), Consistency::Strong).await?;
             }
-            Request::SafeToStop => assert!(group.when().safe_to_stop().await),
+            Request::SafeToStop => assert_eq!(group.when().safe_to_stop().await, Ok(())),
             Request::TransferLeadership => {
                 group.transfer_leadership();
-                assert!(group.when().is_follower().await);
+                assert_eq!(group.when().is_follower().await, Ok(()));
             }
             Request::ReplaceVoter => group.leave().await?,
             _ => self.write(group).await?,
@@ -170,7 +170,7 @@ impl Host {
 async fn group_member(host: Host) -> AppResult {
     let online = async {
         let group = join(&host.network).await?;
-        assert!(group.when().online().await);
+        assert_eq!(group.when().online().await, Ok(()));
         Ok::<_, smalti_core::groups::JoinError>(group)
     };
     let is_late = host.name == "d";

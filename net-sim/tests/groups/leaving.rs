@@ -26,7 +26,7 @@ fn who_has_left_gets_commands_and_queries_back_and_may_join_again() {
             join(&network).await,
             Err(JoinError::AlreadyJoined(_))
         ));
-        group.when().online().await;
+        group.when().online().await?;
         group.leave().await?;
         assert_eq!(group.status().stopped, Some(Stopped::Left));
         let error = group.execute(line(1)).await.unwrap_err();
@@ -35,7 +35,7 @@ fn who_has_left_gets_commands_and_queries_back_and_may_join_again() {
         assert!(group.query((), Weak).await.is_err());
         assert!(group.query((), Strong).await.is_err());
         let again = join(&network).await?;
-        again.when().online().await;
+        again.when().online().await?;
         assert_eq!(again.query((), Weak).await?.len(), 0);
         Ok(())
     });
@@ -49,17 +49,17 @@ fn a_leader_that_leaves_hands_over_and_its_writes_stay() {
     for name in hosts {
         simulation = simulation.host(name, move |network| async move {
             let group = join(&network).await?;
-            group.when().online().await;
+            group.when().online().await?;
             let notes = Notes::default();
             write(&group, name, 0..5, &notes).await?;
             while group.query((), Strong).await?.len() < 15 {
-                group.when().committed().await;
+                group.when().committed().await?;
             }
             if group.is_leader() {
                 network.shutdown().await;
                 return Ok(());
             }
-            group.when().leader_changed().await;
+            group.when().leader_changed().await?;
             write(&group, name, 5..10, &notes).await?;
             let kept = group.query((), Strong).await?.result;
             assert!(notes.acknowledged().iter().all(|line| kept.contains(line)));
@@ -74,7 +74,7 @@ fn dropping_the_last_handle_leaves() {
     let simulation = Simulation::new(23)
         .host("a", |network| async move {
             let group = join(&network).await?;
-            group.when().online().await;
+            group.when().online().await?;
             // Alone again once b's handle is dropped.
             loop {
                 let left = group.bonds().is_empty() && group.status().voters.len() == 1;
@@ -87,7 +87,7 @@ fn dropping_the_last_handle_leaves() {
         })
         .host("b", |network| async move {
             let group = join(&network).await?;
-            group.when().online().await;
+            group.when().online().await?;
             group.execute(line(1)).await?;
             drop(group);
             Ok(())
@@ -113,7 +113,7 @@ fn the_last_goes_on(seed: u64, later: Duration) {
             let (notes, has_left) = (notes.clone(), has_left.clone());
             async move {
                 let group = join(&network).await?;
-                group.when().online().await;
+                group.when().online().await?;
                 write(&group, name, 0..3, &notes).await?;
                 notes.follow(name, Some("somebody".to_owned()));
                 if name == "c" {

@@ -38,7 +38,7 @@ impl Board {
 async fn live(network: Network, name: &'static str, storage: Storage, board: Board) -> AppResult {
     let group = join_with(&network, storage, ConsensusConfig::default()).await?;
     let mut events = group.events();
-    group.when().online().await;
+    group.when().online().await?;
     let is_first = board.notes.kept_by(name).is_empty();
     if is_first {
         write(&group, name, 0..LINES, &board.notes).await?;
@@ -49,7 +49,7 @@ async fn live(network: Network, name: &'static str, storage: Storage, board: Boa
         board
             .notes
             .follow(name, group.leader().map(|leader| leader.to_string()));
-        while let Some(Ok(Some(event))) = futures_util::FutureExt::now_or_never(events.recv()) {
+        while let Some(Some(Ok(event))) = futures_util::FutureExt::now_or_never(events.recv()) {
             match event {
                 GroupEvent::Recovered(recovered) => {
                     board
@@ -201,10 +201,10 @@ async fn belong(network: Network, belongings: Belongings) -> AppResult {
             group.recover();
         }
         match tokio::time::timeout(Duration::from_millis(5), events.recv()).await {
-            Ok(Ok(Some(GroupEvent::Recovered(recovered)))) => {
+            Ok(Some(Ok(GroupEvent::Recovered(recovered)))) => {
                 belongings.told.borrow_mut().push(recovered.generation);
             }
-            Ok(Ok(Some(GroupEvent::Stalled { .. }))) => *belongings.stalled.borrow_mut() = true,
+            Ok(Some(Ok(GroupEvent::Stalled { .. }))) => *belongings.stalled.borrow_mut() = true,
             _ => {}
         }
     }

@@ -23,7 +23,7 @@ async fn work(
     notes: Notes,
 ) -> AppResult {
     let group = join_with(&network, Storage::InMemory, ConsensusConfig::default()).await?;
-    group.when().online().await;
+    group.when().online().await?;
     let mut number = 0;
     loop {
         let line = Line {

@@ -225,7 +225,7 @@ fn a_consumer_subscribes_after_a_dropped_subscription() {
                 at_every_poll(async |point| {
                     let subscribe = async {
                         let mut consumer = network.streams().consume::<u64>();
-                        let _ = consumer.when().subscribed().await;
+                        consumer.when().subscribed().await.ok()?;
                         consumer.recv().await
                     };
                     point.run(subscribe).await;

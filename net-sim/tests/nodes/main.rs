@@ -25,3 +25,4 @@ mod threat_model;
 mod ticket_calls;
 mod ticket_renewal;
 mod tickets;
+mod waits;

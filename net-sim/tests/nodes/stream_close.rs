@@ -27,7 +27,7 @@ fn check(hosts: impl Fn(Simulation) -> Simulation) {
 /// Waits for `consumers` subscribers, sends `message` and closes the producer.
 async fn send_and_close(node: &Network, consumers: usize, message: u64) -> AppResult {
     let mut producer = node.streams().produce::<u64>();
-    producer.when().subscribed().minimum_of(consumers).await;
+    producer.when().subscribed().minimum_of(consumers).await?;
     producer.send(message).await?;
     Ok(producer.close().await?)
 }
@@ -60,7 +60,7 @@ fn a_message_sent_just_before_drop_arrives() {
         simulation
             .host("producer", |node| async move {
                 let producer = node.streams().produce::<u64>();
-                producer.when().subscribed().await;
+                producer.when().subscribed().await?;
                 Ok(producer.try_send(0)?)
             })
             .host("consumer", |node| receive(node, 0..1))
@@ -106,7 +106,7 @@ fn a_waiting_consumer_that_replaces_another_receives_the_last_message() {
                 let subscribed = producer.when().subscribed();
                 subscribed
                     .with_predicate(move |it| *it.id() == waiting)
-                    .await;
+                    .await?;
                 producer.send(0).await?;
                 Ok(producer.close().await?)
             })
@@ -171,7 +171,7 @@ fn every_view_receives_the_final_state() {
             .host("producer", |node| async move {
                 let producer = node.streams().producer::<u64>().with_fold::<Sum>();
                 let mut producer = producer.with_max_egress(20).build()?;
-                producer.when().subscribed().minimum_of(VIEWS).await;
+                producer.when().subscribed().minimum_of(VIEWS).await?;
                 producer.send(7).await?;
                 Ok(producer.close().await?)
             })
@@ -180,7 +180,7 @@ fn every_view_receives_the_final_state() {
                 for mut view in views.collect::<Result<Vec<_>, _>>()? {
                     while view.get(&producer).is_none_or(|sum| sum.0 != 7) {
                         let changed = timeout(TIMEOUT, view.changed()).await;
-                        assert_eq!(changed, Some(true));
+                        assert_eq!(changed, Some(Ok(())));
                     }
                 }
                 Ok(())

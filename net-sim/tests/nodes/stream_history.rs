@@ -131,7 +131,7 @@ fn whoever_comes_late_falls_behind_or_loses_its_link_gets_all_that_is_kept() {
                 assert_eq!(take(&mut orders).await?.0.number, number);
             }
             while let Some(event) = futures_util::FutureExt::now_or_never(events.recv()) {
-                let is_missing = matches!(event, Ok(Some(ConsumerEvent::Lagged { .. })));
+                let is_missing = matches!(event, Some(Ok(ConsumerEvent::Lagged { .. })));
                 assert!(!is_missing, "what its criteria pass over is not missing");
             }
             Ok(())
@@ -386,7 +386,7 @@ fn a_view_has_the_state_of_a_producer_whatever_happens_on_the_way() {
             network.clock().sleep(MS(after)).await;
             let mut books = network.streams().view::<Order, Book>().build()?;
             loop {
-                if !books.changed().await {
+                if books.changed().await.is_err() {
                     return Err("the node has ended".into());
                 }
                 let book = books.get(&producer).ok_or("nobody else has changed")?;

@@ -126,7 +126,7 @@ fn closing_the_last_handle_ends_the_producer_and_does_not_wait_for_ever() {
                 loop {
                     smalti_core::select! {
                         event = events.recv() => {
-                            if let Ok(Some(ConsumerEvent::Unsubscribed { code, .. })) = event {
+                            if let Some(Ok(ConsumerEvent::Unsubscribed { code, .. })) = event {
                                 assert_eq!(code, Some(CloseCode::STREAM_TOO_SLOW));
                                 told.store(true, Ordering::Relaxed);
                             }

@@ -63,7 +63,7 @@ fn nothing_is_lost_when_a_consumer_goes_over_to_a_better_producer() {
             let mut overlap = 0;
             while !left || due.get(&second).is_none_or(|(_, count)| *count < 100) {
                 smalti_core::select! {
-                    event = events.recv() => match event?.ok_or("the node has ended")? {
+                    event = events.recv() => match event.ok_or("the node has ended")?? {
                         ConsumerEvent::Lagged { messages, .. } => {
                             return Err(format!("{messages} are missing").into());
                         }

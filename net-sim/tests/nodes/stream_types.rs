@@ -91,7 +91,9 @@ fn a_stream_is_served_across_versions_of_its_type() {
             assert_eq!(order, expected);
             // Both sides are told what cannot be read.
             loop {
-                if let Some(ProducerEvent::Differs { difference, .. }) = events.recv().await? {
+                if let Some(ProducerEvent::Differs { difference, .. }) =
+                    events.recv().await.transpose()?
+                {
                     let says = "`Order.side::Cross`: unknown there, a variant here";
                     assert_eq!(difference.to_string(), says);
                     break;
@@ -108,7 +110,7 @@ fn a_stream_is_served_across_versions_of_its_type() {
             }
             let (mut differences, mut missing) = (Vec::new(), 0);
             while missing == 0 {
-                match events.recv().await?.ok_or("the end")? {
+                match events.recv().await.ok_or("the end")?? {
                     ConsumerEvent::Differs { difference, .. } => {
                         differences.push(difference.to_string());
                     }
@@ -137,7 +139,7 @@ fn a_producer_does_not_wait_for_who_cannot_read_it_and_says_why() {
     Simulation::new(1)
         .service("foreign", |network| async move {
             let consumer = network.streams().consume::<foreign::Order>();
-            assert!(consumer.when().unsuitable().await);
+            assert_eq!(consumer.when().unsuitable().await, Ok(()));
             assert!(!consumer.is_online());
             std::future::pending::<()>().await;
             drop(consumer);

@@ -71,7 +71,7 @@ fn a_message_that_cannot_be_decoded_is_passed_over_and_announced() {
             let expected: Vec<u64> = (0..=LAST).filter(|number| *number != BAD).collect();
             assert_eq!(received, expected);
             let mut announced = 0;
-            while let Ok(Ok(Some(event))) =
+            while let Ok(Some(Ok(event))) =
                 tokio::time::timeout(Duration::ZERO, events.recv()).await
             {
                 if let ConsumerEvent::Lagged { messages, .. } = event {

@@ -38,7 +38,7 @@ async fn produce(network: Network) -> AppResult {
         message.resize(8 + (number as usize * 37) % 5_000, number as u8);
         while let Err(error) = producer.try_send(Raw::from(message.clone())) {
             if matches!(error, smalti_core::streams::TrySendError::Offline(_)) {
-                producer.when().online().await;
+                producer.when().online().await?;
             }
             pause.tick().await;
         }
@@ -84,7 +84,7 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
         }
     }
     // Every hole in the sequences was announced, with its exact size.
-    while let Ok(Ok(Some(event))) = tokio::time::timeout(Duration::ZERO, events.recv()).await {
+    while let Ok(Some(Ok(event))) = tokio::time::timeout(Duration::ZERO, events.recv()).await {
         if let ConsumerEvent::Lagged { peer, messages } = event {
             *announced.entry(peer).or_default() += messages;
         }
@@ -151,7 +151,7 @@ fn who_takes_slowly_is_not_dropped_for_it() {
             // Full all the time.
             let producer = network.streams().producer::<Raw>().with_buffer_size(32);
             let mut producer = producer.build()?;
-            producer.when().subscribed().await;
+            producer.when().subscribed().await?;
             for _ in 0..100 {
                 producer.feed(Raw::from(vec![7; 8_192])).await?;
             }

@@ -149,7 +149,7 @@ fn a_handler_without_a_ticket_receives_no_calls_and_no_jobs() {
                         .is_none()
                 );
                 assert!(!caller.is_available());
-                caller.available().await;
+                caller.available().await?;
                 let mut jobs = Guarded::caller(&network)
                     .dispatcher()
                     .on_done(|reply| assert_eq!(reply, FOREVER))
@@ -173,7 +173,7 @@ fn a_call_uses_a_ticket_that_was_just_added() {
                 let caller = ForCallers::caller(&network).with_timeout(secs(4)).build();
                 let (discovery, clock) = (network.discovery(), network.clock());
                 let rejected = Err(CallError::Rejected(Refusal::Rejected));
-                caller.available().await;
+                caller.available().await?;
                 assert_eq!(caller.call(0).await, rejected);
                 add_ticket(&network, 5)?;
                 assert_eq!(caller.call(0).await, Ok(0), "after a rejection");
@@ -215,11 +215,14 @@ fn a_subscription_uses_a_ticket_that_was_just_added() {
             .host("consumer", |network| async move {
                 let refused = Open::consumer(&network).build()?;
                 let mut events = refused.events();
-                while !matches!(events.recv().await?, Some(ConsumerEvent::Refused { .. })) {}
+                while !matches!(
+                    events.recv().await.transpose()?,
+                    Some(ConsumerEvent::Refused { .. })
+                ) {}
                 drop(refused);
                 add_ticket(&network, FOREVER)?;
                 let consumer = Open::consumer(&network).build()?;
-                let first = consumer.events().recv().await?;
+                let first = consumer.events().recv().await.transpose()?;
                 assert!(
                     matches!(first, Some(ConsumerEvent::Subscribed { .. })),
                     "{first:?}"

@@ -77,7 +77,10 @@ fn a_stream_is_for_those_whose_ticket_is_their_own() {
             .host("thief", move |network| async move {
                 let mut consumer = network.streams().consume::<u64>();
                 let mut events = consumer.events();
-                while !matches!(events.recv().await?, Some(ConsumerEvent::Refused { .. })) {}
+                while !matches!(
+                    events.recv().await.transpose()?,
+                    Some(ConsumerEvent::Refused { .. })
+                ) {}
                 // The ticket of another, as it could have been copied.
                 let stolen = pass(&network, guest, Duration::from_secs(9_999));
                 network.discovery().add_ticket(stolen)?;
@@ -112,12 +115,12 @@ fn a_ticket_that_is_renewed_disconnects_nobody_and_one_that_expires_does() {
                     let number = consumer.recv().await.ok_or("the node has ended")?;
                     assert_eq!(number, expected);
                 }
-                let subscribed = events.recv().await?;
+                let subscribed = events.recv().await.transpose()?;
                 assert!(matches!(subscribed, Some(ConsumerEvent::Subscribed { .. })));
                 network.discovery().remove_tickets_of(PASS);
                 let last = pass(&network, local, Duration::from_secs(5));
                 network.discovery().add_ticket(last)?;
-                let ended = events.recv().await?;
+                let ended = events.recv().await.transpose()?;
                 assert!(
                     matches!(ended, Some(ConsumerEvent::Unsubscribed { .. })),
                     "{ended:?}"
@@ -199,7 +202,7 @@ fn a_collection_is_kept_by_those_that_have_tickets() {
                     network.clock().sleep(Duration::from_millis(100)).await;
                 }
                 let is_late = |event: &Event| matches!(event, Event::TicketRejected { peer, .. } if *peer == late);
-                while !events.recv().await?.as_ref().is_some_and(is_late) {}
+                while !events.recv().await.transpose()?.as_ref().is_some_and(is_late) {}
                 Ok(())
             });
         }

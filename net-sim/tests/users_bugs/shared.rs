@@ -41,7 +41,7 @@ async fn pays_in(network: Network, name: &str) -> AppResult {
     }
     accounts.insert(format!("by {name}"), paid).await?;
     while accounts.keys().filter(|key| key.starts_with("by ")).count() < HOSTS.len() {
-        accounts.when().updated().await;
+        accounts.when().updated().await?;
     }
     let by_all: u64 = HOSTS
         .iter()
@@ -81,7 +81,7 @@ async fn audits(network: Network) -> AppResult {
         .online_writer()
         .await?;
     while accounts.get(&2).is_none() {
-        accounts.when().updated().await;
+        accounts.when().updated().await?;
     }
     let sum: i64 = [0, 1]
         .map(|account| accounts.get(&account).unwrap_or(100))
@@ -177,7 +177,7 @@ async fn gives_jobs(network: Network) -> AppResult {
         sleep(PAUSE).await;
     }
     while !queue.is_empty() {
-        queue.when().updated().await;
+        queue.when().updated().await?;
     }
     sleep(10 * PAUSE).await;
     assert!(done.len() >= given, "a job is never done");
@@ -212,7 +212,7 @@ async fn locks(network: Network, name: &'static str) -> AppResult {
         if takes_place(format_args!("step {step}")) {
             let mine = || Some(name.to_owned());
             while locks.compare_exchange(0, None, mine()).await?.is_err() {
-                locks.when().updated().await;
+                locks.when().updated().await?;
             }
             sleep(PAUSE).await;
             locks.remove(0).await?;
@@ -224,7 +224,7 @@ async fn locks(network: Network, name: &'static str) -> AppResult {
     let place = place.ok_or("it is one of the three")?;
     locks.insert(1 + place as u32, name.to_owned()).await?;
     while locks.keys().filter(|key| *key > 0).count() < HOSTS.len() {
-        locks.when().updated().await;
+        locks.when().updated().await?;
     }
     sleep(PAUSE).await;
     Ok(())

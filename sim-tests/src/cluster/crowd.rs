@@ -147,7 +147,7 @@ async fn produce(
         .when()
         .subscribed()
         .minimum_of(load.consumers)
-        .await;
+        .await?;
     let mut events = producer.events();
     let mut sending = std::pin::pin!(async {
         for number in 0..load.messages {
@@ -159,7 +159,7 @@ async fn produce(
     });
     loop {
         let event = smalti_core::select! {
-            event = events.recv() => event?.ok_or("the producer has ended")?,
+            event = events.recv() => event.ok_or("the producer has ended")??,
             result = &mut sending => return result,
         };
         if let ProducerEvent::Unsubscribed { peer, code, .. } = event {

@@ -147,9 +147,9 @@ impl Board {
                 biased;
                 // Before the readings, so that what is missing is told before they show it.
                 event = events.recv() => match event {
-                    Ok(Some(event)) => self.told(local, &event, &findings),
-                    Ok(None) => return Ok(()),
-                    Err(lagged) => return Err(format!("{local} lost events: {lagged:?}").into()),
+                    Some(Ok(event)) => self.told(local, &event, &findings),
+                    None => return Ok(()),
+                    Some(Err(lagged)) => return Err(format!("{local} lost events: {lagged:?}").into()),
                 },
                 reading = consumer.recv_with_meta() => {
                     let Some((reading, meta)) = reading else { return Ok(()) };

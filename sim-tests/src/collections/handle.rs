@@ -178,14 +178,14 @@ impl<C: Kind> Handle<C> {
         loop {
             let has_leader = self.reader.status().leader.is_some();
             let before = self.record.borrow().acknowledged_before.clone();
-            if !when.online().await {
+            if when.online().await.is_err() {
                 return std::future::pending().await;
             }
             // Where there was a leader already, it may have been asked before this.
             if !has_leader {
                 self.has_all(&before)?;
             }
-            when.offline().await;
+            when.offline().await.map_err(|why| why.to_string())?;
         }
     }
 
@@ -260,7 +260,7 @@ impl<C: Kind> Handle<C> {
             if let Err(error) = self.shows(&view) {
                 return error;
             }
-            if !(&mut updated).await {
+            if (&mut updated).await.is_err() {
                 return std::future::pending().await;
             }
         }
@@ -408,10 +408,10 @@ impl<C: Kind> Handle<C> {
         let mut events = self.reader.events();
         loop {
             let event = match events.recv().await {
-                Ok(Some(event)) => event,
-                Ok(None) => return Err("it has ended".to_owned()),
+                Some(Ok(event)) => event,
+                None => return Err("it has ended".to_owned()),
                 // What comes next is not missed.
-                Err(_) => continue,
+                Some(Err(_)) => continue,
             };
             match event {
                 GroupEvent::Discarded(discarded) => {

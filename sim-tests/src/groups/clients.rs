@@ -343,21 +343,21 @@ impl Listener {
                 },
             };
             match event {
-                Ok(Some(GroupEvent::Discarded(_) | GroupEvent::Recovered(_))) => {
+                Some(Ok(GroupEvent::Discarded(_) | GroupEvent::Recovered(_))) => {
                     self.take_generation_changes().await;
                 }
-                Ok(Some(GroupEvent::Stalled { .. })) => {
+                Some(Ok(GroupEvent::Stalled { .. })) => {
                     self.clients.findings.reach(rare::STALLED);
                     if let Some(patience) = self.clients.setting.operators {
                         let after = between(&mut self.rng, Duration::ZERO, patience);
                         order_at = Some(Instant::now() + after);
                     }
                 }
-                Ok(Some(GroupEvent::Leader(Some(_)))) => order_at = None,
-                Ok(Some(GroupEvent::Stopped(why))) => return why,
-                Ok(Some(_)) => {}
-                Ok(None) => return Stopped::ShutDown,
-                Err(lagged) => {
+                Some(Ok(GroupEvent::Leader(Some(_)))) => order_at = None,
+                Some(Ok(GroupEvent::Stopped(why))) => return why,
+                Some(Ok(_)) => {}
+                None => return Stopped::ShutDown,
+                Some(Err(lagged)) => {
                     let cause = format!("host {} has missed events: {lagged}", self.host);
                     self.clients.record().fail(cause);
                 }

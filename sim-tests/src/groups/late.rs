@@ -269,7 +269,7 @@ async fn live(host: usize, network: Network, board: Board) -> AppResult {
             sleep(Duration::from_millis(10)).await;
         }
     }
-    group.when().online().await;
+    group.when().online().await?;
     let writers = (0..WRITERS).map(|_| write(&group, &board));
     let watch = watch(host, &group, &board);
     futures_util::future::join(watch, futures_util::future::join_all(writers)).await;

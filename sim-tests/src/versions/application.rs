@@ -117,9 +117,7 @@ async fn count<V: Version>(
         .with_command_timeout(COMMAND_TIMEOUT)
         .join()
         .await?;
-    if !group.when().online().await {
-        return Err(format!("the group has stopped: {:?}", group.status().stopped).into());
-    }
+    group.when().online().await?;
     let mut number = loop {
         if let Ok(counts) = group.query((), Strong).await {
             break counts.next(writer);

@@ -16,6 +16,7 @@ use smalti_messaging::functions::retries::Retries;
 use tokio::sync::Semaphore;
 
 use super::{Caller, Core, Predicate, State, TIMEOUT, UNDER_WAY_MAX};
+use crate::discovery::PeerCondition;
 use crate::functions::{Functions, call};
 use crate::meters::Served;
 use crate::task::Tasks;
@@ -31,6 +32,7 @@ pub struct CallerBuilder<Q, R, E> {
     timeout: Option<Duration>,
     predicates: Vec<Predicate>,
     validators: Validators,
+    online_when: PeerCondition,
     types: PhantomData<fn(Q) -> (R, E)>,
 }
 
@@ -54,6 +56,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             timeout: None,
             predicates: Vec::new(),
             validators: Validators::default(),
+            online_when: PeerCondition::default(),
             types: PhantomData,
         }
     }
@@ -91,6 +94,15 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         self
     }
 
+    /// Sets the condition under which the caller is online. The default requires one handler.
+    ///
+    /// The condition affects [`Caller::is_online`] and [`When::online`](super::When::online). It
+    /// does not delay calls or restrict their handlers; use [`require`](Self::require) for that.
+    pub fn online_when(mut self, condition: impl FnOnce(PeerCondition) -> PeerCondition) -> Self {
+        self.online_when = condition(PeerCondition::default());
+        self
+    }
+
     /// The owner of tasks that belong to the caller.
     pub(in crate::functions) fn tasks(&self) -> Tasks {
         self.functions.0.tasks.child()
@@ -117,6 +129,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             request: Described::of::<Q>(),
             predicates: self.predicates,
             gate,
+            online_when: self.online_when,
             meter: functions.0.meters.of(self.function, Served::Elsewhere),
             places: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             state: Mutex::new(State {

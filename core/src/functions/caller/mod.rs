@@ -1,6 +1,8 @@
 //! How functions are called, and when a call is tried again.
 
 mod builder;
+mod replies;
+mod when;
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
@@ -8,8 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 pub use builder::CallerBuilder;
 use bytes::Bytes;
-use futures_core::Stream;
 use rand_chacha::ChaCha8Rng;
+pub use replies::Replies;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::{Digest, FunctionId, Incarnation, PeerId};
 use smalti_base::sync::IgnorePoison;
@@ -21,6 +23,7 @@ use smalti_messaging::functions::balance::Balance;
 use smalti_messaging::functions::retries::{AfterLoss, Retries};
 use smalti_messaging::functions::{Call, Described, Key, Offered, Refusal, Repeats};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+pub use when::{Condition, When};
 
 use super::attempt::{Answer, Sent};
 use super::call::Calls;
@@ -28,8 +31,10 @@ use super::error::{CallError, payload};
 use super::handle::{Functions, Shared};
 use super::serving::CallContext;
 use crate::connections::LinkError;
+use crate::discovery::PeerCondition;
 use crate::meters::FunctionMeter;
 use crate::runtime::StreamError;
+use crate::task::stopped::Stopped;
 use crate::tickets::{Gate, while_admitted};
 
 /// How long a call may take, unless another time is set.
@@ -68,6 +73,7 @@ struct Core {
     request: Described,
     predicates: Vec<Predicate>,
     gate: Option<Gate>,
+    online_when: PeerCondition,
     meter: Arc<FunctionMeter>,
     /// For the calls that are under way.
     places: Arc<Semaphore>,
@@ -136,33 +142,30 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// If the caller requires a ticket, a handler counts only after its ticket has been validated.
     #[must_use]
     pub fn is_available(&self) -> bool {
-        self.core.admits_any(&self.core.refreshed().handlers)
+        self.when().available().is_condition_met()
     }
 
-    /// Waits until this node knows a handler that it may call. Cancel safe.
-    pub async fn available(&self) {
-        let mut decisions = self.core.gate.as_ref().map(Gate::decisions);
-        loop {
-            let seen = {
-                let state = self.core.refreshed();
-                if self.core.admits_any(&state.handlers) {
-                    return;
-                }
-                state.seen()
-            };
-            let decided = async {
-                if let Some(decisions) = &mut decisions
-                    && decisions.changed().await.is_ok()
-                {
-                    return;
-                }
-                std::future::pending::<()>().await;
-            };
-            crate::select! {
-                () = decided => (),
-                () = self.core.newcomer(seen) => (),
-            }
-        }
+    /// Waits until this node knows a handler that it may call.
+    ///
+    /// # Errors
+    /// Returns [`Stopped::ShutDown`] if the node shuts down first.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn available(&self) -> Result<(), Stopped> {
+        self.when().available().await
+    }
+
+    /// Returns whether the [`online_when`](CallerBuilder::online_when) condition is met.
+    #[must_use]
+    pub fn is_online(&self) -> bool {
+        self.when().online().is_condition_met()
+    }
+
+    /// Returns a factory for conditions on the handlers of the function.
+    #[must_use]
+    pub fn when(&self) -> When {
+        When(self.core.clone())
     }
 
     /// Calls the function. Where the future is dropped before it completes, the handler is told to give it up.
@@ -170,7 +173,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # Errors
     /// [`CallError`], which says whether the function [may have run](CallError::may_have_run).
     pub async fn call(&self, request: Q) -> Result<R, CallError<E>> {
-        let mut replies = self.stream(request).await?;
+        let mut replies = self.send(payload(&request)?).await?;
         match replies.recv().await {
             Some(reply) => reply,
             None => Err(CallError::NoReply),
@@ -182,11 +185,11 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// # Errors
     /// As [`call`](Self::call), except for errors of the function itself, which come in their place among the replies.
     pub async fn stream(&self, request: Q) -> Result<Replies<R, E>, CallError<E>> {
-        self.send(payload(&request)?).await
+        self.send(payload(&request)?).await.map(Replies::new)
     }
 
     /// The same for a request that is encoded already.
-    pub(super) async fn send(&self, request: Bytes) -> Result<Replies<R, E>, CallError<E>> {
+    pub(super) async fn send(&self, request: Bytes) -> Result<ReplyReader<R, E>, CallError<E>> {
         let core = &self.core;
         let now = core.now();
         let deadline = (now + self.timeout).min(self.not_after);
@@ -214,7 +217,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
                 return Err(why.into());
             }
         };
-        Ok(Replies {
+        Ok(ReplyReader {
             next: Some(answer),
             is_over: false,
             sent,
@@ -530,11 +533,6 @@ impl Core {
         })
     }
 
-    fn admits_any(&self, handlers: &BTreeSet<PeerId>) -> bool {
-        let admits = |peer| self.gate.as_ref().is_none_or(|gate| gate.admits(peer));
-        handlers.iter().any(admits)
-    }
-
     /// Waits for the next answer of `handler`, while both sides have valid tickets. Cancel safe.
     async fn answer(&self, handler: PeerId, sent: &mut Sent) -> Result<Answer, Why> {
         let expired = CloseCode::CALL_TICKET_EXPIRED;
@@ -651,8 +649,8 @@ impl Drop for UnderWay {
     }
 }
 
-/// The replies to one call.
-pub struct Replies<R, E> {
+/// Reads the replies to one call.
+pub(super) struct ReplyReader<R, E> {
     /// The answer that has come and was not taken.
     next: Option<Answer>,
     is_over: bool,
@@ -664,11 +662,11 @@ pub struct Replies<R, E> {
     types: PhantomData<fn() -> (R, E)>,
 }
 
-impl<R: Datum, E: Datum> Replies<R, E> {
+impl<R: Datum, E: Datum> ReplyReader<R, E> {
     /// The next reply, or `None` after the last. Cancellation safe.
     ///
     /// No reply follows an error, except [`CallError::Decode`]: later replies may still come after it.
-    pub async fn recv(&mut self) -> Option<Result<R, CallError<E>>> {
+    pub(super) async fn recv(&mut self) -> Option<Result<R, CallError<E>>> {
         if self.is_over {
             return None;
         }
@@ -707,13 +705,5 @@ impl<R: Datum, E: Datum> Replies<R, E> {
         let answer = core.answer(self.under_way.peer, &mut self.sent);
         let answer = tasks.timeout(left, "reply", answer).await;
         answer.unwrap_or(Err(Why::TimedOut))
-    }
-
-    /// The replies as a stream.
-    pub fn into_stream(self) -> impl Stream<Item = Result<R, CallError<E>>> {
-        futures_util::stream::unfold(self, |mut replies| async move {
-            let reply = replies.recv().await?;
-            Some((reply, replies))
-        })
     }
 }

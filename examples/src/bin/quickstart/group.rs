@@ -57,7 +57,7 @@ pub(crate) async fn run(bootstrap: &PeerAddr) -> Result<()> {
     }
     // Once all three members are online, the group tolerates the crash of any one of them.
     for (_, group) in &members {
-        group.when().online().await;
+        group.when().online().await?;
     }
     let millis = started.elapsed().as_millis();
     let number = members[leader(&members)?].0.number;

@@ -42,7 +42,7 @@ pub(crate) async fn run(nodes: &[Network], bootstrap: &PeerAddr) -> Result<()> {
         // A local replica can lag behind the writers, so wait until it has caught up.
         let mut updated = reader.when().updated();
         while reader.len() < PRICES.len() {
-            (&mut updated).await;
+            (&mut updated).await?;
         }
         for (item, price) in PRICES {
             let found = reader.get(item);

@@ -35,7 +35,7 @@ pub(crate) async fn run(nodes: &[Network]) -> Result<()> {
         .collect();
     for producer in &producers {
         let subscribed = producer.when().subscribed();
-        subscribed.minimum_of(consumers.len()).await;
+        subscribed.minimum_of(consumers.len()).await?;
     }
     let millis = started.elapsed().as_millis();
     println!("   The consumers found both producers and subscribed, with no broker ({millis} ms).");

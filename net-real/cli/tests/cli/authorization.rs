@@ -84,7 +84,7 @@ async fn a_command_names_the_missing_key() {
     let _closed = closed.await.unwrap();
     let plain = node.groups().with_key(GroupKey::from_secret(&secret));
     let plain = plain.with_name("plain").join().await.unwrap();
-    plain.when().online().await;
+    plain.when().online().await.expect("still running");
 
     let named = node.groups().with_key(GroupKey::named("named")).join();
     let _named = named.await.unwrap();

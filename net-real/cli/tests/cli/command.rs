@@ -298,7 +298,7 @@ async fn an_operator_hands_over_the_leadership_of_a_group() {
     let mut updated = prices.when().updated();
     bounded(async {
         while prices.get("bread") != Some(3) {
-            (&mut updated).await;
+            (&mut updated).await.expect("still running");
         }
     })
     .await;
@@ -384,7 +384,7 @@ fn a_node_ends_well_though_it_is_signalled_as_soon_as_it_has_printed_its_address
 /// Waits until `peer` has come, or gone.
 async fn seen(events: &mut smalti::discovery::Events, peer: PeerId, comes: bool) {
     loop {
-        match events.recv().await.unwrap() {
+        match events.recv().await.transpose().unwrap() {
             Some(Event::PeerDiscovered(entry)) if comes && *entry.id() == peer => return,
             Some(Event::PeerDeparted(id)) if !comes && id == peer => return,
             Some(_) => {}
@@ -719,7 +719,7 @@ async fn inspect_names_the_voters_that_have_shut_down() {
         }
         nodes[1].shutdown().await;
         nodes[2].shutdown().await;
-        maps[0].when().quorum_lost().await;
+        maps[0].when().quorum_lost().await.expect("still running");
     })
     .await;
     let bootstrap = nodes[0].local().addr().to_string();

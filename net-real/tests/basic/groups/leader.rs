@@ -6,7 +6,7 @@ use super::{bounded, shut_down, three};
 async fn is_elected() {
     let members = three().await;
     for (network, group) in &members {
-        bounded(group.when().online()).await;
+        bounded(group.when().online()).await.unwrap();
         let leader = group
             .leader()
             .expect("a member that is online knows its leader");

@@ -104,9 +104,9 @@ async fn three() -> Vec<(Network, Group<Sum>)> {
     }
     for (_, group) in &members {
         while group.status().voters.len() < 3 {
-            group.when().committed().await;
+            group.when().committed().await.expect("still running");
         }
-        group.when().online().await;
+        group.when().online().await.expect("still running");
     }
     members
 }
@@ -154,7 +154,9 @@ async fn a_machine_that_panics_stops_its_group_on_its_node_and_the_node_goes_on(
     // Another group of the same node is not concerned.
     let other = network.groups().with_key(GroupKey::from_bytes([2; 32]));
     let other = other.with_consensus_config(quick()).join().await.unwrap();
-    bounded(other.when().is_leader()).await;
+    bounded(other.when().is_leader())
+        .await
+        .expect("still running");
     bounded(other.execute(())).await.unwrap();
     shut_down(members).await;
 }
@@ -246,7 +248,7 @@ async fn a_durable_group_survives_the_restart_of_all_its_nodes() {
             members.push((network, group));
         }
         for (_, group) in &members {
-            bounded(group.when().online()).await;
+            bounded(group.when().online()).await.expect("still running");
             bounded(group.execute(Command::Add(1))).await.unwrap();
         }
         let (_, group) = &members[0];
@@ -269,7 +271,7 @@ async fn the_last_durable_member_cannot_leave_and_keeps_its_data() {
         let network = builder.build().await.unwrap();
         let group = group_of(&network).with_storage(Storage::Durable);
         let group = bounded(group.join()).await.unwrap();
-        bounded(group.when().online()).await;
+        bounded(group.when().online()).await.expect("still running");
         assert_eq!(*bounded(group.execute(Command::Add(1))).await.unwrap(), sum);
         generations.extend(group.status().generation);
         let refused = Err(smalti::groups::LeaveError::LastCopy);

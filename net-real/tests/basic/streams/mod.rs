@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
-use smalti::streams::{ConsumerEvent, ProducerError, Raw, Refusal, TryRecvError, TrySendError};
+use smalti::streams::{
+    ConsumerEvent, ProducerError, Raw, Refusal, Stopped, TryRecvError, TrySendError,
+};
 use smalti::*;
 
 mod options;
@@ -28,8 +30,11 @@ async fn every_consumer_gets_all_of_every_producer_in_order() {
         "consumers of a",
         producers[0].when().subscribed().minimum_of(2),
     )
-    .await;
-    soon("consumer of b", producers[1].when().subscribed()).await;
+    .await
+    .unwrap();
+    soon("consumer of b", producers[1].when().subscribed())
+        .await
+        .unwrap();
     for mut producer in producers {
         tokio::spawn(async move {
             for number in 0..MESSAGES {
@@ -53,7 +58,9 @@ async fn many_messages_are_sent_and_taken_by_one_call() {
     let (a, b) = pair("many at once").await;
     let mut producer = a.streams().produce::<Trade>();
     let mut consumer = b.streams().consume::<Trade>();
-    soon("subscription", producer.when().subscribed()).await;
+    soon("subscription", producer.when().subscribed())
+        .await
+        .unwrap();
     let sending = tokio::spawn(async move {
         producer.send_many((0..MESSAGES).map(trade)).await.unwrap();
         producer
@@ -74,7 +81,10 @@ async fn many_messages_are_sent_and_taken_by_one_call() {
     );
     SinkExt::<Trade>::close(&mut producer).await.unwrap();
     let late = producer.send_many([trade(0)]).await;
-    assert!(matches!(late, Err(streams::SendError::Closed)));
+    assert!(matches!(
+        late,
+        Err(streams::SendError::Closed(Stopped::Closed))
+    ));
 }
 
 #[tokio::test]
@@ -84,7 +94,9 @@ async fn the_last_handle_drains_ends_and_is_no_longer_announced() {
     let stream = producer.stream_id();
     let mut consumer = b.streams().consume::<Trade>();
     let mut events = consumer.events();
-    soon("subscription", consumer.when().subscribed()).await;
+    soon("subscription", consumer.when().subscribed())
+        .await
+        .unwrap();
     let other_handle = producer.clone();
     for number in 0..500 {
         other_handle.try_send(trade(number)).unwrap();
@@ -97,11 +109,13 @@ async fn the_last_handle_drains_ends_and_is_no_longer_announced() {
             trade(number)
         );
     }
-    soon("end", consumer.when().unsubscribed()).await;
+    soon("end", consumer.when().unsubscribed()).await.unwrap();
     assert_eq!(consumer.try_recv(), Err(TryRecvError::Empty));
     let unsubscribed = async {
         loop {
-            if let Some(ConsumerEvent::Unsubscribed { peer, code }) = events.recv().await.unwrap() {
+            if let ConsumerEvent::Unsubscribed { peer, code } =
+                events.recv().await.unwrap().unwrap()
+            {
                 return (peer, code);
             }
         }
@@ -122,7 +136,9 @@ async fn the_last_handle_drains_ends_and_is_no_longer_announced() {
         .unwrap();
     // A new producer of the same stream is found again.
     let producer = a.streams().produce::<Trade>();
-    soon("new subscription", producer.when().subscribed()).await;
+    soon("new subscription", producer.when().subscribed())
+        .await
+        .unwrap();
     producer.try_send(trade(7)).unwrap();
     assert_eq!(soon("a message", consumer.recv()).await.unwrap(), trade(7));
 }
@@ -135,10 +151,10 @@ async fn a_dropped_consumer_unsubscribes_and_the_producer_goes_offline() {
         matches!(producer.try_send(trade(0)), Err(TrySendError::Offline(message)) if message == trade(0))
     );
     let consumer = b.streams().consume::<Trade>();
-    soon("online", producer.when().online()).await;
+    soon("online", producer.when().online()).await.unwrap();
     assert_eq!(producer.consumers(), [b.local().id()]);
     drop(consumer);
-    soon("offline", producer.when().offline()).await;
+    soon("offline", producer.when().offline()).await.unwrap();
     assert!(matches!(
         producer.try_send(trade(0)),
         Err(TrySendError::Offline(_))
@@ -164,7 +180,7 @@ async fn predicates_decide_on_both_sides_and_follow_the_entries() {
     let mut events = consumer.events();
     let refused = async {
         loop {
-            if let Some(ConsumerEvent::Refused { refusal, .. }) = events.recv().await.unwrap() {
+            if let ConsumerEvent::Refused { refusal, .. } = events.recv().await.unwrap().unwrap() {
                 return refusal;
             }
         }
@@ -172,12 +188,15 @@ async fn predicates_decide_on_both_sides_and_follow_the_entries() {
     assert_eq!(soon("refusal", refused).await, Refusal::Rejected);
     b.discovery().add_tags(red).unwrap();
     let tagged = producer.when().subscribed().with_tags(red);
-    soon("subscription", tagged).await;
+    soon("subscription", tagged).await.unwrap();
     b.discovery().remove_tags(red);
-    soon("rejection", producer.when().unsubscribed()).await;
+    soon("rejection", producer.when().unsubscribed())
+        .await
+        .unwrap();
     let rejected = async {
         loop {
-            if let Some(ConsumerEvent::Unsubscribed { code, .. }) = events.recv().await.unwrap() {
+            if let ConsumerEvent::Unsubscribed { code, .. } = events.recv().await.unwrap().unwrap()
+            {
                 return code;
             }
         }
@@ -185,9 +204,13 @@ async fn predicates_decide_on_both_sides_and_follow_the_entries() {
     let rejected = soon("code", rejected).await;
     assert_eq!(rejected, Some(network::CloseCode::STREAM_REJECTED));
     b.discovery().add_tags(red).unwrap();
-    soon("subscription", producer.when().subscribed()).await;
+    soon("subscription", producer.when().subscribed())
+        .await
+        .unwrap();
     a.discovery().remove_tags(Tag::from("first"));
-    soon("no longer wanted", producer.when().unsubscribed()).await;
+    soon("no longer wanted", producer.when().unsubscribed())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -267,8 +290,8 @@ async fn an_application_that_takes_nothing_holds_up_the_producer_or_is_dropped()
         .unwrap();
     let mut events = dropped.events();
     soon("subscriptions", async {
-        patient.when().subscribed().await;
-        strict.when().subscribed().await;
+        patient.when().subscribed().await.unwrap();
+        strict.when().subscribed().await.unwrap();
     })
     .await;
     let message = Raw::from(vec![7; 16 * 1_024]);
@@ -299,7 +322,10 @@ async fn an_application_that_takes_nothing_holds_up_the_producer_or_is_dropped()
         while !gone.is_condition_met() {
             tokio::select! {
                 result = strict.send(message.clone()) => { result.unwrap(); count += 1; }
-                _ = &mut gone => break,
+                result = &mut gone => {
+                    result.unwrap();
+                    break;
+                },
             }
         }
         count
@@ -310,14 +336,14 @@ async fn an_application_that_takes_nothing_holds_up_the_producer_or_is_dropped()
         while missed == 0 {
             tokio::select! {
                 biased;
-                event = events.recv() => match event.unwrap() {
+                event = events.recv() => match event.transpose().unwrap() {
                     Some(ConsumerEvent::Lagged { messages, .. }) => missed += messages,
                     Some(ConsumerEvent::Unsubscribed { code, .. }) => codes.push(code),
                     _ => {}
                 },
                 _ = dropped.recv_with_meta() => received += 1,
                 () = async {
-                    strict.when().subscribed().await;
+                    strict.when().subscribed().await.unwrap();
                     strict.try_send(message.clone()).unwrap();
                     std::future::pending::<()>().await;
                 } => {}
@@ -335,7 +361,9 @@ async fn messages_of_many_megabytes_arrive_and_longer_ones_are_refused() {
     let (a, b) = pair("large").await;
     let mut producer = a.streams().produce::<Raw>();
     let mut consumer = b.streams().consume::<Raw>();
-    soon("subscription", producer.when().subscribed()).await;
+    soon("subscription", producer.when().subscribed())
+        .await
+        .unwrap();
     let max = streams::DATUM_LEN_MAX;
     let too_long = producer.try_send(Raw::from(vec![0; max + 1]));
     assert!(matches!(too_long, Err(TrySendError::TooLarge { len, .. }) if len == max + 1));
@@ -353,14 +381,16 @@ async fn a_shutdown_ends_everything_and_consumers_get_what_was_sent() {
     let (a, b) = pair("shutdown").await;
     let producer = a.streams().produce::<Trade>();
     let mut consumer = b.streams().consume::<Trade>();
-    soon("subscription", producer.when().subscribed()).await;
+    soon("subscription", producer.when().subscribed())
+        .await
+        .unwrap();
     for number in 0..500 {
         producer.try_send(trade(number)).unwrap();
     }
     soon("shutdown", a.shutdown()).await;
     assert!(matches!(
         producer.try_send(trade(0)),
-        Err(TrySendError::Closed(_))
+        Err(TrySendError::Closed(_, Stopped::ShutDown))
     ));
     assert!(matches!(
         a.streams().producer::<u8>().build(),
@@ -376,6 +406,6 @@ async fn a_shutdown_ends_everything_and_consumers_get_what_was_sent() {
     assert_eq!(soon("end", consumer.recv()).await, None);
     assert_eq!(
         b.streams().consume::<Trade>().try_recv(),
-        Err(TryRecvError::Closed)
+        Err(TryRecvError::Closed(Stopped::ShutDown))
     );
 }

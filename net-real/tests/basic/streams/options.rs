@@ -13,11 +13,14 @@ use smalti::*;
 use crate::nodes::{Trade, node, pair, soon, trade};
 
 /// The first event of which `pick` makes something.
-async fn event<E: Clone, T>(events: &mut Events<E>, pick: impl Fn(E) -> Option<T>) -> T {
+async fn event<E: Clone + Send + 'static, T>(
+    events: &mut Events<E>,
+    pick: impl Fn(E) -> Option<T>,
+) -> T {
     soon("an event", async {
         loop {
-            let event = events.recv().await.expect("none is dropped");
-            let event = event.expect("the stream goes on");
+            let event = events.recv().await.expect("the stream goes on");
+            let event = event.expect("none is dropped");
             if let Some(picked) = pick(event) {
                 return picked;
             }
@@ -47,7 +50,7 @@ async fn a_place_that_becomes_free_is_given_to_who_waits_and_who_may_not_wait_as
         consumer.build().unwrap()
     };
     let first = consumer();
-    soon("first", first.when().subscribed()).await;
+    soon("first", first.when().subscribed()).await.unwrap();
     let second = consumer();
     let mut events = second.events();
     let waiting = |event| matches!(event, ConsumerEvent::Waiting { max: 1, .. }).then_some(());
@@ -62,9 +65,9 @@ async fn a_place_that_becomes_free_is_given_to_who_waits_and_who_may_not_wait_as
     assert_eq!(full, Refusal::NoCapacity { max: 1 });
     assert_eq!(full.code(), network::CloseCode::STREAM_NO_CAPACITY);
     drop(first);
-    soon("second", second.when().subscribed()).await;
+    soon("second", second.when().subscribed()).await.unwrap();
     drop(second);
-    soon("third", third.when().subscribed()).await;
+    soon("third", third.when().subscribed()).await.unwrap();
 }
 
 #[tokio::test]
@@ -76,7 +79,9 @@ async fn a_consumer_is_sent_no_more_than_it_may_be_and_does_not_lag_for_it() {
     let producer = a.streams().producer::<Raw>().with_max_egress(RATE);
     let mut producer = producer.with_buffer_size(4).build().unwrap();
     let mut consumer = b.streams().consume::<Raw>();
-    soon("subscription", producer.when().subscribed()).await;
+    soon("subscription", producer.when().subscribed())
+        .await
+        .unwrap();
     let began = Instant::now();
     let mut bytes = 0;
     // A message that takes longer than a lagging consumer is given.
@@ -119,7 +124,9 @@ async fn what_nobody_takes_goes_to_the_sink() {
         .with_criteria(Criteria::field("number").above(1))
         .build()
         .unwrap();
-    soon("subscription", producer.when().subscribed()).await;
+    soon("subscription", producer.when().subscribed())
+        .await
+        .unwrap();
     for number in 1..4 {
         producer.try_send(trade(number)).unwrap();
     }
@@ -151,7 +158,9 @@ async fn criteria_choose_at_the_producer_and_what_they_pass_over_is_not_missing(
         .build()
         .unwrap();
     let mut all = b.streams().consume::<Trade>();
-    soon("subscriptions", producer.when().subscribed().minimum_of(2)).await;
+    soon("subscriptions", producer.when().subscribed().minimum_of(2))
+        .await
+        .unwrap();
     for number in 0..50 {
         soon("sending", producer.send(trade(number))).await.unwrap();
     }
@@ -193,13 +202,19 @@ async fn both_sides_are_online_when_they_are_told_to_be() {
         consumer.build().unwrap()
     };
     let (first, other) = (consumer("first"), consumer("other"));
-    soon("one is online", first.when().online()).await;
-    soon("two are subscribed", producer.when().online()).await;
-    soon("subscription", other.when().subscribed()).await;
+    soon("one is online", first.when().online()).await.unwrap();
+    soon("two are subscribed", producer.when().online())
+        .await
+        .unwrap();
+    soon("subscription", other.when().subscribed())
+        .await
+        .unwrap();
     assert!(first.is_online() && !other.is_online() && producer.is_online());
     producer.try_send(trade(0)).unwrap();
     drop(other);
-    soon("one is left", producer.when().offline()).await;
+    soon("one is left", producer.when().offline())
+        .await
+        .unwrap();
     assert!(matches!(
         producer.try_send(trade(1)),
         Err(TrySendError::Offline(_))
@@ -213,7 +228,9 @@ async fn queues_hold_what_they_are_told_to() {
     let producer = producer.build().unwrap();
     let consumer = b.streams().consumer::<Trade>().with_buffer_size(1);
     let mut consumer = consumer.build().unwrap();
-    soon("subscription", producer.when().subscribed()).await;
+    soon("subscription", producer.when().subscribed())
+        .await
+        .unwrap();
     // Nothing leaves between these, since nothing is waited for.
     for number in 0..3 {
         producer.try_send(trade(number)).unwrap();
@@ -253,8 +270,8 @@ async fn the_preferred_producer_is_chosen_and_replaced_by_the_next_best() {
     let by_function = by_function.prefer_by(|entry| u64::from(!entry.has_tag(&Tag::from("first"))));
     let by_function = by_function.build().unwrap();
     soon("subscriptions", async {
-        by_tag.when().subscribed().await;
-        by_function.when().subscribed().await;
+        by_tag.when().subscribed().await.unwrap();
+        by_function.when().subscribed().await.unwrap();
     })
     .await;
     assert_eq!(by_tag.producers(), [b.local().id()]);
@@ -271,7 +288,8 @@ async fn the_preferred_producer_is_chosen_and_replaced_by_the_next_best() {
                 .when()
                 .subscribed()
                 .with_tags(Tag::from("first"))
-                .await;
+                .await
+                .unwrap();
         }
     })
     .await;

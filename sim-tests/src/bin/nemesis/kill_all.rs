@@ -60,7 +60,7 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
         .with_storage(Storage::Durable)
         .join()
         .await?;
-    group.when().online().await;
+    group.when().online().await?;
     let is_stopped = Cell::new(false);
     let write = async {
         let (mut in_flight, mut value) = (FuturesUnordered::new(), first);

@@ -119,7 +119,7 @@ async fn client(
         if line == MAY_STOP {
             let condition = map.when().safe_to_stop();
             tokio::spawn(async move {
-                if condition.await {
+                if condition.await.is_ok() {
                     say(&Event::MayStop);
                 }
             });

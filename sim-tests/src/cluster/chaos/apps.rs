@@ -184,9 +184,9 @@ impl Application {
                 wrong = poll_fn(|cx| edges.poll_wrong(cx)) => return Err(wrong.into()),
                 // Before the readings, so that what is missing is told before they show it.
                 event = events.recv() => match event {
-                    Ok(Some(event)) => self.hear(&local, &event, &mut waited),
-                    Ok(None) => return Ok(()),
-                    Err(lagged) => return Err(format!("{local} lost events: {lagged:?}").into()),
+                    Some(Ok(event)) => self.hear(&local, &event, &mut waited),
+                    None => return Ok(()),
+                    Some(Err(lagged)) => return Err(format!("{local} lost events: {lagged:?}").into()),
                 },
                 reading = consumer.recv_with_meta() => {
                     let Some((reading, meta)) = reading else { return Ok(()) };
@@ -194,7 +194,7 @@ impl Application {
                     let stalls = self.board.setup.stalls && *phase.borrow() == Phase::Changing;
                     if stalls && chance(&mut *self.rng.borrow_mut(), 2_000) {
                         sleep(self.draw((Duration::ZERO, STALL_MAX))).await;
-                        while let Some(Ok(Some(event))) = events.recv().now_or_never() {
+                        while let Some(Some(Ok(event))) = events.recv().now_or_never() {
                             self.hear(&local, &event, &mut waited);
                         }
                         // Nothing can come in while these are taken, since nothing is waited for.

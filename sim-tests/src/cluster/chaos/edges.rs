@@ -33,8 +33,8 @@ impl Edges {
     /// Ready with what is wrong. Both are polled each time, so that they see the same states.
     pub(super) fn poll_wrong(&mut self, cx: &mut Context<'_>) -> Poll<String> {
         let completed = [
-            Pin::new(&mut self.subscribed).poll(cx) == Poll::Ready(true),
-            Pin::new(&mut self.unsubscribed).poll(cx) == Poll::Ready(true),
+            Pin::new(&mut self.subscribed).poll(cx) == Poll::Ready(Ok(())),
+            Pin::new(&mut self.unsubscribed).poll(cx) == Poll::Ready(Ok(())),
         ];
         let now = match completed {
             [false, false] => return self.agree(),

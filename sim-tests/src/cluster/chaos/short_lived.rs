@@ -202,7 +202,7 @@ impl ShortLived {
         let mut producer = builder.build().map_err(|error| error.to_string())?;
         let events = producer.events();
         let minimum = self.one_to(self.consumers as u64) as usize;
-        producer.when().subscribed().minimum_of(minimum).await;
+        producer.when().subscribed().minimum_of(minimum).await?;
         let subscribers = producer.consumers().into_iter().collect();
         let messages = self.one_to(3);
         for sequence in 0..messages {
@@ -225,7 +225,7 @@ impl ShortLived {
 
     /// Waits until `producer` has drained, and records which consumers must receive its messages.
     async fn expect_messages(&self, mut producer: Ended) -> AppResult {
-        while let Some(event) = producer.events.recv().await? {
+        while let Some(event) = producer.events.recv().await.transpose()? {
             // On a very slow link the drain timeout can expire, which the producer reports.
             if let ProducerEvent::Unsubscribed { peer, code, .. } = event
                 && code == Some(CloseCode::STREAM_TOO_SLOW)

@@ -1,0 +1,182 @@
+//! Conditions on the handlers of a function.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use smalti_base::id::{PeerId, Tag};
+use smalti_discovery::{OneOrMany, PeerEntry};
+use tokio_util::sync::ReusableBoxFuture;
+
+use super::Core;
+use crate::discovery::PeerCondition;
+use crate::task::stopped::Stopped;
+use crate::tickets::Gate;
+
+/// Creates conditions on the handlers that a [`Caller`](super::Caller) may call.
+///
+/// A handler counts if it is in the catalog and satisfies the caller's predicates and ticket
+/// requirements. Conditions are cancel-safe futures that can be cloned and polled again after they
+/// resolve, like those of [streams](crate::streams::When).
+///
+/// # Errors
+/// A node that is shutting down has no handlers, and a condition that is not met resolves to
+/// [`Stopped::ShutDown`].
+///
+/// # Examples
+/// ```
+/// # use smalti_core as smalti;
+/// use smalti::functions::{Caller, Never, Stopped};
+///
+/// async fn wait_for_redundancy(caller: &Caller<u64, u64, Never>) -> Result<(), Stopped> {
+///     caller.when().available().minimum_of(2).await
+/// }
+/// ```
+#[derive(Clone)]
+pub struct When(pub(super) Arc<Core>);
+
+impl When {
+    /// Waits until the [`online_when`](super::CallerBuilder::online_when) condition is met.
+    pub fn online(&self) -> Condition {
+        Condition::new(self.0.clone(), self.0.online_when.clone())
+    }
+
+    /// Waits until the [`online_when`](super::CallerBuilder::online_when) condition is not met.
+    pub fn offline(&self) -> Condition {
+        self.online().unmet()
+    }
+
+    /// Waits until a handler is available. The methods of [`Condition`] refine the requirement.
+    pub fn available(&self) -> Condition {
+        Condition::new(self.0.clone(), PeerCondition::default())
+    }
+
+    /// Waits until no handler is available.
+    pub fn unavailable(&self) -> Condition {
+        self.available().unmet()
+    }
+}
+
+impl fmt::Debug for When {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("When")
+    }
+}
+
+/// A future that resolves when enough matching handlers are available. See [`When`].
+#[must_use = "a condition does nothing unless it is awaited"]
+pub struct Condition {
+    core: Arc<Core>,
+    handlers: PeerCondition,
+    was_met: bool,
+    /// Resolves when the condition must be evaluated again.
+    changed: Option<ReusableBoxFuture<'static, Result<(), Stopped>>>,
+}
+
+impl Condition {
+    const fn new(core: Arc<Core>, handlers: PeerCondition) -> Self {
+        Self {
+            core,
+            handlers,
+            was_met: false,
+            changed: None,
+        }
+    }
+
+    /// Sets the minimum number of matching handlers. The default is 1.
+    pub fn minimum_of(self, minimum: usize) -> Self {
+        Self::new(self.core, self.handlers.minimum_of(minimum))
+    }
+
+    /// Counts only handlers whose node has all of `tags`.
+    pub fn with_tags<M>(self, tags: impl OneOrMany<Tag, M>) -> Self {
+        Self::new(self.core, self.handlers.with_tags(tags))
+    }
+
+    /// Counts only handlers whose node `predicate` accepts.
+    pub fn with_predicate(
+        self,
+        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Self::new(self.core, self.handlers.with_predicate(predicate))
+    }
+
+    /// Returns the negated condition.
+    pub fn unmet(self) -> Self {
+        Self::new(self.core, self.handlers.unmet())
+    }
+
+    /// Returns whether the condition is met now.
+    #[must_use]
+    pub fn is_condition_met(&self) -> bool {
+        if self.core.functions.0.shutdown.is_cancelled() {
+            return self.handlers.is_met_by(0);
+        }
+        // The state is copied so that it is not locked while the application's predicates run.
+        let (catalog, handlers) = self.core.refreshed().seen();
+        let gate = self.core.gate.as_ref();
+        let is_admitted = |peer: &&PeerId| gate.is_none_or(|gate| gate.admits(peer));
+        let admitted = handlers.iter().filter(is_admitted);
+        let entries = admitted.filter_map(|peer| catalog.get(peer));
+        self.handlers.is_met_among(entries)
+    }
+
+    /// Returns a future that resolves when the catalog or a ticket decision changes after this
+    /// call, and fails when the node shuts down.
+    fn next_change(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
+        let shared = &self.core.functions.0;
+        let shutdown = shared.shutdown.clone();
+        let mut catalog = shared.discovery.catalog_watch();
+        catalog.mark_seen();
+        let mut decisions = self.core.gate.as_ref().map(Gate::decisions);
+        if let Some(decisions) = &mut decisions {
+            decisions.borrow_and_update();
+        }
+        let decided = async move {
+            match &mut decisions {
+                Some(decisions) => decisions.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        async move {
+            crate::select! {
+                () = shutdown.cancelled() => Err(Stopped::ShutDown),
+                changed = catalog.changed() => changed.map(drop),
+                decided = decided => decided.map_err(|_| Stopped::ShutDown),
+            }
+        }
+    }
+}
+
+impl Future for Condition {
+    type Output = Result<(), Stopped>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        loop {
+            let running = match &mut self.changed {
+                Some(changed) => ready!(changed.poll(cx)),
+                None => Ok(()),
+            };
+            // Subscribe before evaluating, so that no change is missed in between.
+            self.changed = Some(ReusableBoxFuture::new(self.next_change()));
+            let is_met = self.is_condition_met();
+            if !std::mem::replace(&mut self.was_met, is_met) && is_met {
+                return Poll::Ready(Ok(()));
+            }
+            running?;
+        }
+    }
+}
+
+impl Clone for Condition {
+    fn clone(&self) -> Self {
+        Self::new(self.core.clone(), self.handlers.clone())
+    }
+}
+
+impl fmt::Debug for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Condition").field(&self.handlers).finish()
+    }
+}
