@@ -117,6 +117,8 @@ pub enum Purpose {
         ours: Option<u8>,
         /// The schema numbers that were found so far.
         found: BTreeSet<u8>,
+        /// The error of the first value that the local type cannot decode.
+        undecodable: Option<ReadError>,
     },
 }
 
@@ -140,6 +142,8 @@ pub struct Decoder<'a> {
     pub(super) writer: Option<&'a Arc<Written>>,
     /// Nothing is to be read but where each part ends, by the schemas alone: so all members find the same.
     pub(super) is_measured: bool,
+    /// Whether a value that the local type cannot decode is retained as bytes instead of failing.
+    pub(super) is_lenient: bool,
     pub(super) copier: Copier,
     /// What keys are compared with.
     pub(super) order: Option<Order<'a>>,
@@ -156,6 +160,7 @@ impl<'a> Decoder<'a> {
             schemas,
             writer,
             is_measured: false,
+            is_lenient: false,
             copier: Copier::new(),
             order: None,
             expected: 0,

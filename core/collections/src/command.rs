@@ -45,7 +45,7 @@ pub(super) struct Introduction {
     pub(super) keys: Vec<Bytes>,
     /// That of the values, described.
     pub(super) values: Bytes,
-    /// Those that values of the collection are written by already, of which the writer can read something.
+    /// The value schemas that the writer has seen in the collection.
     pub(super) known: Vec<Fingerprint>,
 }
 
@@ -141,7 +141,7 @@ impl Command {
             count,
             operations: Bytes::copy_from_slice(operations),
             beside: Some(Box::new(Beside {
-                introduction: introduction.ok(),
+                introduction: Some(introduction),
                 ..Beside::default()
             })),
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_base::schema::ReadError;
 use smalti_consensus::{Index, RestoreError};
 
 use super::codec::{Encoder, Purpose};
@@ -23,8 +24,13 @@ const COMMAND_OVERHEAD: usize = 128;
 /// The first command that is applied settles the types of keys and priorities: every later one with others is refused, by all members alike,
 /// since the log alone has decided. Values may be written by several types.
 ///
-/// A member that has other keys, or whose types cannot read a value, notes the [conflict](Self::conflict), and must not take part any longer: its
-/// contents are not those of the others.
+/// A member with other key types records a [conflict](Self::conflict) and must stop, because its
+/// contents differ from those of the other members.
+///
+/// A value that the local type cannot decode is not a conflict yet, because a later entry of the
+/// log may replace it. The machine stores the bytes and applies commands exactly like every other
+/// member, but [hides](Self::is_hidden) the contents until the caller has caught up and
+/// [validates](Self::validate) them.
 pub struct Machine {
     contents: Box<dyn Contents>,
     /// Contents as they begin.
@@ -34,6 +40,8 @@ pub struct Machine {
     /// What the collection is written by.
     schemas: Arc<Schemas>,
     conflict: Option<SchemaConflict>,
+    /// The last contents that were entirely decodable, while the current ones may not be.
+    last_decodable: Option<Frozen>,
     history: History<AnyChange>,
 }
 
@@ -52,6 +60,7 @@ impl Machine {
             types: Arc::new(types),
             schemas: Arc::default(),
             conflict: None,
+            last_decodable: None,
             history: History::new(),
         }
     }
@@ -84,6 +93,33 @@ impl Machine {
         self.conflict.as_ref()
     }
 
+    /// Returns whether the contents may include values that the local type cannot decode. If so,
+    /// neither the contents nor the [history](Self::history) may be shown to the application.
+    #[must_use]
+    pub const fn is_hidden(&self) -> bool {
+        self.last_decodable.is_some()
+    }
+
+    /// Reveals [hidden](Self::is_hidden) contents if every value is decodable now, and otherwise
+    /// records a [conflict](Self::conflict). Takes linear time if the contents are hidden.
+    pub fn validate(&mut self) {
+        if !self.is_hidden() || self.conflict.is_some() {
+            return;
+        }
+        self.conflict = self.census().1.map(SchemaConflict::Unreadable);
+        if self.conflict.is_none() {
+            self.last_decodable = None;
+            // The recorded changes still include undecodable values.
+            self.history.restart();
+        }
+    }
+
+    /// Returns the newest contents that may be shown to the application.
+    #[must_use]
+    pub fn visible(&self) -> Frozen {
+        self.last_decodable.clone().unwrap_or_else(|| self.freeze())
+    }
+
     /// Applies a command that is at `index`: all of it or nothing. Where there is a [conflict](Self::conflict) then, another thing may have come of it on
     /// other members.
     pub fn apply(&mut self, index: Index, command: &Command) -> Outcome {
@@ -101,9 +137,19 @@ impl Machine {
             schemas: &self.schemas,
             writer,
             ours: self.types.fingerprints.values,
+            is_lenient: false,
         };
         let mut changes = Noted::new(AnyChange::weight);
-        let outcome = match self.contents.apply(command, by, &mut changes) {
+        let mut applied = self.contents.apply(command, by, &mut changes);
+        if applied.is_err() {
+            self.last_decodable = Some(self.visible());
+            let by = By {
+                is_lenient: true,
+                ..by
+            };
+            applied = self.contents.apply(command, by, &mut changes);
+        }
+        let outcome = match applied {
             Ok(outcome) => outcome,
             Err(error) => {
                 self.conflict = Some(SchemaConflict::Unreadable(error));
@@ -133,7 +179,7 @@ impl Machine {
         let introduction = beside.and_then(|it| it.introduction.as_ref());
         let introduction = introduction.ok_or(Outcome::UnknownSchema)?;
         let names = (command.keys, command.values);
-        let census = || self.census();
+        let census = || self.census().0;
         let schemas = self
             .schemas
             .with(introduction, names, &self.types, census)?;
@@ -145,11 +191,12 @@ impl Machine {
         }
     }
 
-    /// The numbers of the schemas by which there are values.
-    fn census(&self) -> BTreeSet<u8> {
+    /// Returns the numbers of the schemas in use, and the error of the first undecodable value.
+    fn census(&self) -> (BTreeSet<u8>, Option<ReadError>) {
         let mut encoder = Encoder::new(Purpose::Census {
             ours: self.schemas.ours(),
             found: BTreeSet::new(),
+            undecodable: None,
         });
         self.contents.each_item(&mut |item| {
             // Nothing is written of elements, so nothing fails.
@@ -157,12 +204,14 @@ impl Machine {
             encoder.bytes.clear();
         });
         match encoder.purpose {
-            Purpose::Census { found, .. } => found,
-            _ => BTreeSet::new(),
+            Purpose::Census {
+                found, undecodable, ..
+            } => (found, undecodable),
+            _ => (BTreeSet::new(), None),
         }
     }
 
-    /// The present contents, unmoved by what is applied afterwards.
+    /// Returns the replicated state for a snapshot, even if it is [hidden](Self::is_hidden).
     #[must_use]
     pub fn freeze(&self) -> Frozen {
         Frozen {
@@ -176,18 +225,25 @@ impl Machine {
     /// # Errors
     /// Why not.
     pub fn can_restore(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        let (_, conflict) = snapshot::read(chunks, &mut *(self.empty)(), &self.types)?;
+        let (_, conflict) = snapshot::read(chunks, &mut *(self.empty)(), &self.types, false)?;
         conflict.map_or(Ok(()), |conflict| Err(RestoreError(conflict.to_string())))
     }
 
-    /// Puts the contents that [chunks](Frozen::chunks) hold in place of the present ones. Where these are none for this build's types there are no
-    /// contents then, and a [conflict](Self::conflict).
+    /// Replaces the contents with those of a [snapshot](Frozen::chunks). Undecodable values
+    /// [hide](Self::is_hidden) the contents, and other key types are a [conflict](Self::conflict).
     ///
     /// # Errors
     /// Where they hold none. Nothing was changed then.
     pub fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let mut contents = (self.empty)();
-        let (schemas, conflict) = snapshot::read(chunks, &mut *contents, &self.types)?;
+        let (mut schemas, mut conflict) =
+            snapshot::read(chunks, &mut *contents, &self.types, false)?;
+        let is_hidden = matches!(conflict, Some(SchemaConflict::Unreadable(_)));
+        if is_hidden {
+            contents = (self.empty)();
+            (schemas, conflict) = snapshot::read(chunks, &mut *contents, &self.types, true)?;
+        }
+        self.last_decodable = is_hidden.then(|| self.visible());
         if conflict.is_some() {
             contents = (self.empty)();
         }

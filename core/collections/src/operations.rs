@@ -9,7 +9,7 @@ use smalti_base::schema::Schema;
 use super::codec::{Encode, Encoder, Purpose, Unwritable};
 use super::command::{Beside, Command, Judged, Unjudged};
 use super::schemas::{Schemas, Written};
-use super::types::{SchemaConflict, Types};
+use super::types::Types;
 
 /// The encoded operations of a `Batch`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -108,20 +108,16 @@ pub struct Request {
 
 impl Request {
     /// The command for a collection that has these schemas, as far as this node knows, from a build with these types.
-    ///
-    /// # Errors
-    /// Where these are no types for the collection.
-    pub fn command(&self, types: &Types, schemas: &Schemas) -> Result<Command, SchemaConflict> {
+    #[must_use]
+    pub fn command(&self, types: &Types, schemas: &Schemas) -> Command {
         let written = self.written.as_ref();
         let values = written.map_or(types.fingerprints.values, |it| it.fingerprint);
         let is_known = schemas.are_settled() && schemas.named(values).is_some();
-        let introduction = match is_known {
-            true => None,
-            false => Some(types.introduction(schemas, written.map(|it| &it.bytes))?),
-        };
+        let introduction =
+            (!is_known).then(|| types.introduction(schemas, written.map(|it| &it.bytes)));
         let reader = written.map(|_| types.fingerprints.values);
         let is_all_said = introduction.is_none() && reader.is_none() && self.judged.is_empty();
-        Ok(Command {
+        Command {
             keys: types.fingerprints.keys,
             values,
             count: self.count,
@@ -133,7 +129,7 @@ impl Request {
                     judged: self.judged.clone(),
                 })
             }),
-        })
+        }
     }
 
     /// The values, and the schema that they are written in, unless that is none which can be described.

@@ -195,8 +195,8 @@ impl Schemas {
         if self.named(values).is_some() {
             return Ok(schemas);
         }
-        // A node that writes values of a new type can read something of all others. A program that has taken the wrong id learns it here, before
-        // it has written anything that the others would have to stop for.
+        // The writer must have applied the introductions of all other types. An application with
+        // the wrong type then finds their values and stops before it has written anything.
         let known = &introduction.known[..introduction.known.len().min(VALUES_MAX)];
         if !self.values.iter().all(|it| known.contains(&it.fingerprint)) {
             return Err(Outcome::UnknownSchema);
@@ -331,7 +331,7 @@ mod tests {
             schemas = introduce(&schemas, len, 0..=u8::MAX).unwrap();
         }
         let types = Types::new::<u8>(Vec::new());
-        let one_more = types.introduction(&Schemas::default(), None).unwrap();
+        let one_more = types.introduction(&Schemas::default(), None);
         let one_more = Introduction {
             known: schemas.values().map(|it| it.fingerprint).collect(),
             ..one_more
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn a_schema_that_is_not_what_it_is_called_is_refused() {
         let types = Types::new::<u8>(Vec::new());
-        let introduction = types.introduction(&Schemas::default(), None).unwrap();
+        let introduction = types.introduction(&Schemas::default(), None);
         let names = (types.fingerprints.keys, named(3));
         let refused = Schemas::default().with(&introduction, names, &types, BTreeSet::new);
         assert_eq!(refused.err(), Some(Outcome::Malformed));

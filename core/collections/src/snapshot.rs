@@ -74,13 +74,14 @@ impl Frozen {
 /// Where they hold none, or other ones than these types can read.
 pub fn collection<C: Collection>(chunks: &[Bytes]) -> Result<C, RestoreError> {
     let mut contents = C::empty();
-    match read(chunks, &mut *contents, &C::types())? {
+    match read(chunks, &mut *contents, &C::types(), false)? {
         (_, None) => Ok(C::of(contents.into())),
         (_, Some(conflict)) => Err(RestoreError(conflict.to_string())),
     }
 }
 
 /// Puts what chunks hold to contents that are empty, and gives the schemas that it is written by, or why this build's types cannot have it.
+/// If `is_lenient` is set, values that the local type cannot decode are stored as bytes.
 ///
 /// # Errors
 /// Where they hold none.
@@ -88,6 +89,7 @@ pub(super) fn read(
     chunks: &[Bytes],
     contents: &mut dyn Contents,
     types: &Types,
+    is_lenient: bool,
 ) -> Result<(Schemas, Option<SchemaConflict>), RestoreError> {
     let (schemas, chunks) = chunks
         .split_first()
@@ -101,7 +103,7 @@ pub(super) fn read(
         return Ok((schemas, Some(conflict)));
     }
     for chunk in chunks {
-        match put_all(contents, chunk, &schemas) {
+        match put_all(contents, chunk, &schemas, is_lenient) {
             Ok(()) => {}
             Err(PutError::Malformed(error)) => return Err(error),
             Err(PutError::Refused(error)) => {
@@ -112,8 +114,14 @@ pub(super) fn read(
     Ok((schemas, None))
 }
 
-fn put_all(contents: &mut dyn Contents, chunk: &Bytes, schemas: &Schemas) -> Result<(), PutError> {
+fn put_all(
+    contents: &mut dyn Contents,
+    chunk: &Bytes,
+    schemas: &Schemas,
+    is_lenient: bool,
+) -> Result<(), PutError> {
     let mut from = Decoder::new(chunk, schemas, None);
+    from.is_lenient = is_lenient;
     let count: u32 = from.next().map_err(|error| malformed(&error))?;
     if count == 0 || count > ITEMS_MAX {
         return Err(malformed("a chunk holds no items, or too many").into());

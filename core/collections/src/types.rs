@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use smalti_base::schema::{Difference, Fit, ReadError, Schema, TypeInfo};
+use smalti_base::schema::{Difference, ReadError, Schema, TypeInfo};
 use smalti_base::{schema, wire};
 
 use super::collection::Value;
@@ -17,7 +17,6 @@ pub struct Types {
     /// Those of keys and priorities, and what they are called.
     keys: Vec<(&'static str, &'static Schema)>,
     values: TypeInfo,
-    fit: fn(&Schema) -> Fit,
     rewrite: fn(&[u8], &Schema) -> Result<BytesMut, ReadError>,
     pub(super) fingerprints: Fingerprints,
 }
@@ -39,8 +38,8 @@ pub enum SchemaConflict {
         "the collection has other keys than this node, {0}: use the type that it was created with, or another id"
     )]
     Keys(Difference),
-    /// It holds a value, or a key, that this build's type cannot read; or values are written to it of which this build's type could read
-    /// none.
+    /// The collection contains a value or a key that the local type cannot decode. Values that have
+    /// been replaced or removed do not count.
     #[error(
         "this node cannot read what the collection holds, {0}: run a program whose type can, or use another id"
     )]
@@ -58,7 +57,6 @@ impl Types {
         Self {
             keys,
             values,
-            fit: schema::fit::<V>,
             rewrite: rewrite::<V>,
             fingerprints,
         }
@@ -84,31 +82,10 @@ impl Types {
         }))
     }
 
-    /// What a command says that introduces this build's types, with values by the schema `values`, to a collection that has these.
-    ///
-    /// # Errors
-    /// Where the collection is written by types of which this build's can read nothing. One that wrote to it all the same would stop all others.
-    pub(super) fn introduction(
-        &self,
-        schemas: &Schemas,
-        values: Option<&Bytes>,
-    ) -> Result<Introduction, SchemaConflict> {
-        for theirs in schemas.values() {
-            let fit = match &theirs.schema {
-                _ if theirs.fingerprint == self.fingerprints.values => continue,
-                Some(schema) => (self.fit)(schema),
-                None => Fit {
-                    is_readable: false,
-                    differences: vec![undescribed("value", self.values.schema)],
-                },
-            };
-            let difference = fit.differences.into_iter().next();
-            if let (false, Some(difference)) = (fit.is_readable, difference) {
-                let error = ReadError::Differs(difference);
-                return Err(SchemaConflict::Unreadable(error));
-            }
-        }
-        Ok(Introduction {
+    /// Returns the introduction of the local types to a collection that has `schemas`. `values`
+    /// overrides the description of the value type.
+    pub(super) fn introduction(&self, schemas: &Schemas, values: Option<&Bytes>) -> Introduction {
+        Introduction {
             keys: self
                 .keys
                 .iter()
@@ -118,7 +95,7 @@ impl Types {
                 .cloned()
                 .unwrap_or_else(|| described(self.values.schema)),
             known: schemas.values().map(|it| it.fingerprint).collect(),
-        })
+        }
     }
 
     /// The value that `written` is by another schema, as this build's type writes it.

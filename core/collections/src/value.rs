@@ -2,12 +2,16 @@
 //!
 //! What a collection holds of a value is the bytes that its writer has written, and their schema: so it is the same on members of all builds. Where the
 //! schema is this build's own, the value as its type has it stands for both. Where it is another one, all three are kept.
+//!
+//! A value that the local type cannot decode is stored with the decoding error. It never reaches
+//! the application, because the [machine](super::Machine) hides contents that may include one.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use smalti_base::wire::EncodeError;
+use smalti_base::schema::ReadError;
+use smalti_base::wire::{EncodeError, Values};
 
 use super::codec::{Decode, Decoder, Encode, Encoder, Purpose, Unreadable, Unwritable, unknown};
 use super::collection::{Other, Value};
@@ -20,7 +24,7 @@ use super::schemas::Written;
 pub enum AnyValue {
     /// It is written by the schema of this build's type.
     Ours(Held<dyn Element>),
-    /// It is written by another one.
+    /// A value that has another schema, or that the local type cannot decode.
     Theirs(Arc<Foreign>),
 }
 
@@ -30,9 +34,14 @@ pub(super) type ValueType = TypeOf<Held<dyn Element>>;
 /// A value that another type has written.
 pub struct Foreign {
     /// As this build's type reads it.
-    value: Held<dyn Element>,
+    value: Result<Held<dyn Element>, Box<ReadError>>,
     written: Box<[u8]>,
     by: Arc<Written>,
+}
+
+#[cold]
+fn hidden() -> ! {
+    unreachable!("contents with an undecodable value are never shown")
 }
 
 impl AnyValue {
@@ -45,7 +54,7 @@ impl AnyValue {
     fn held(&self) -> &Held<dyn Element> {
         match self {
             Self::Ours(value) => value,
-            Self::Theirs(foreign) => &foreign.value,
+            Self::Theirs(foreign) => foreign.value.as_ref().unwrap_or_else(|_| hidden()),
         }
     }
 
@@ -58,10 +67,11 @@ impl AnyValue {
     pub fn into_owned<T: Value>(self) -> T {
         match self {
             Self::Ours(value) => value.into_owned(),
-            Self::Theirs(foreign) => match Arc::try_unwrap(foreign) {
-                Ok(foreign) => foreign.value.into_owned(),
-                Err(foreign) => foreign.value.clone().into_owned(),
-            },
+            Self::Theirs(foreign) => {
+                let value =
+                    Arc::try_unwrap(foreign).map_or_else(|it| it.value.clone(), |it| it.value);
+                value.unwrap_or_else(|_| hidden()).into_owned()
+            }
         }
     }
 
@@ -158,8 +168,17 @@ impl Encode for AnyValue {
                 self.append(bytes)?;
             }
             Purpose::Weight => self.append(bytes)?,
-            Purpose::Census { ours, found } => {
+            Purpose::Census {
+                ours,
+                found,
+                undecodable,
+            } => {
                 found.extend(self.written().map(|by| by.number).or(*ours));
+                if let Self::Theirs(foreign) = self
+                    && let Err(error) = &foreign.value
+                {
+                    undecodable.get_or_insert_with(|| (**error).clone());
+                }
             }
         }
         Ok(())
@@ -178,7 +197,9 @@ impl Decode for AnyValue {
             }
         };
         let schema = by.schema.as_ref();
-        if by.is_ours && !from.is_measured {
+        // Without a schema, only the type itself can find the end of a value.
+        let is_lenient = from.is_lenient && schema.is_some();
+        if by.is_ours && !from.is_measured && !is_lenient {
             let read = (types.read)(&mut from.values, depth);
             let value = read.map_err(|error| from.explain(schema, depth, types.read_as, &error))?;
             return Ok(Self::Ours(value));
@@ -187,8 +208,15 @@ impl Decode for AnyValue {
         if from.is_measured {
             return Ok(Self::new(()));
         }
-        let value = schema.map(|schema| (types.read_as)(&written, schema));
-        let value = value.ok_or_else(unknown)?.map_err(Unreadable::Refused)?;
+        if by.is_ours
+            && let Ok(value) = (types.read)(&mut Values::new(&written), depth)
+        {
+            return Ok(Self::Ours(value));
+        }
+        let value = match (types.read_as)(&written, schema.ok_or_else(unknown)?) {
+            Err(error) if !is_lenient => return Err(Unreadable::Refused(error)),
+            value => value.map_err(Box::new),
+        };
         Ok(Self::Theirs(Arc::new(Foreign {
             value,
             written: written[..].into(),

@@ -56,11 +56,11 @@ pub struct Reading {
     pub refusals: BTreeMap<RefusalReason, u64>,
     /// How long it took to write to disk, with the sync; `None` without a data directory.
     pub disk_writes: Option<Durations>,
-    /// The streams that the node has produced or consumed.
+    /// The streams that are open on this node, or were closed in the last five minutes.
     pub streams: Vec<StreamMetrics>,
     /// The groups that the node is in, those of collections among them.
     pub groups: Vec<GroupMetrics>,
-    /// The functions that the node has served or called.
+    /// The functions that have had a handler or caller on this node in the last five minutes.
     pub functions: Vec<FunctionMetrics>,
 }
 

@@ -141,6 +141,9 @@ impl Follower {
             self.shown.watch(cx);
             let place = &mut self.place;
             let advance = self.shared.snapshot.look(|machine, version| {
+                if machine.is_hidden() {
+                    return Ok(Advance::Level);
+                }
                 let history = machine.history();
                 match place.advance(history, version) {
                     Advance::Lagged => {

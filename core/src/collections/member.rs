@@ -1,5 +1,6 @@
 //! A collection as the state machine of a group.
 
+use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
@@ -46,6 +47,8 @@ pub(super) struct Member {
     preference: LeadershipPreference,
     /// Why a snapshot could not be restored.
     unreadable: Option<RestoreError>,
+    /// A copy of [`Machine::is_hidden`] that can be read without a lock.
+    is_hidden: Cell<bool>,
 }
 
 impl Member {
@@ -60,6 +63,7 @@ impl Member {
             shared,
             preference,
             unreadable: None,
+            is_hidden: Cell::new(false),
         }
     }
 
@@ -120,6 +124,7 @@ impl StateMachine for Member {
     fn apply(&mut self, command: Command, context: ApplyContext) -> Outcome {
         let machine = self.machine(command.encoded_len() >= LONG_COMMAND);
         let outcome = machine.apply(context.index, &command);
+        self.is_hidden = Cell::new(machine.is_hidden());
         if matches!(outcome, Outcome::Unordered) {
             tracing::warn!(
                 index = context.index.0,
@@ -139,7 +144,9 @@ impl StateMachine for Member {
 
     fn restore(&mut self, snapshot: State) {
         // This build's types may not be able to read it: then what was shown before is all that reads will ever see.
-        let restored = self.machine(true).restore(&snapshot.chunks(usize::MAX));
+        let machine = self.machine(true);
+        let restored = machine.restore(&snapshot.chunks(usize::MAX));
+        self.is_hidden = Cell::new(machine.is_hidden());
         self.unreadable = restored.err();
     }
 
@@ -152,8 +159,27 @@ impl StateMachine for Member {
         self.preference
     }
 
+    fn needs_validation(&self) -> bool {
+        self.is_hidden.get()
+    }
+
+    fn validate(&self) {
+        let mut machine = self.lock();
+        let machine = machine.get_or_insert_with(|| self.shared.snapshot.take(true));
+        machine.validate();
+        self.is_hidden.set(machine.is_hidden());
+    }
+
     fn publish(&self, version: Option<Version>) {
         let machine = self.lock().take();
+        if self.is_hidden.get() {
+            // Reads continue to see the earlier contents, so the version must not advance.
+            if let Some(machine) = machine {
+                let snapshot = &self.shared.snapshot;
+                snapshot.show(machine, snapshot.version());
+            }
+            return;
+        }
         let Some(mut machine) = machine else {
             return self.shared.snapshot.pass(version);
         };

@@ -201,11 +201,7 @@ impl Opened {
     async fn settle(&self) -> Result<(), OpenError> {
         loop {
             self.come_online().await?;
-            let schemas = self.shared.snapshot.schemas();
-            // Whether this node may write, it learns now and not by its first write.
-            let request = Operations::default().into_request();
-            request.command(&self.types, &schemas)?;
-            if schemas.are_settled() {
+            if self.shared.snapshot.schemas().are_settled() {
                 return Ok(());
             }
             // The first command settles the keys. Whatever becomes of it, the next look tells.
@@ -241,7 +237,6 @@ impl Opened {
                 return Err(self.failed(error.map(|()| request)));
             }
             let command = request.command(&self.types, &self.shared.snapshot.schemas());
-            let command = command.map_err(WriteError::Schema)?;
             let executed = self.group.execute(command).await;
             let Executed { version, output } = match executed {
                 Ok(executed) => executed,

@@ -217,7 +217,7 @@ mod tests {
         batch.insert(key, value);
         let request = batch.operations.into_request();
         let command = request.command(machine.types(), machine.schemas());
-        let outcome = machine.apply(Index(index), &command.unwrap());
+        let outcome = machine.apply(Index(index), &command);
         assert!(matches!(outcome, Outcome::Applied(_)));
     }
 

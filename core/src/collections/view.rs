@@ -28,7 +28,7 @@ impl Seen {
     /// What `machine` holds, which is at `version`.
     pub(super) fn of(machine: &Machine, version: Option<Version>) -> Self {
         Self {
-            contents: machine.freeze(),
+            contents: machine.visible(),
             version,
         }
     }

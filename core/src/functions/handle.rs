@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use smalti_base::id::{Digest, FunctionId};
+use smalti_base::id::{Digest, FunctionId, Incarnation};
 use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Instant;
 use smalti_discovery::LocalChange;
-use smalti_messaging::functions::outcomes::Outcomes;
+use smalti_messaging::functions::outcomes::{KEPT_FOR, Outcomes};
 use smalti_messaging::functions::{FUNCTIONS_MAX, Message, Offered, Refusal};
 use tokio_util::sync::CancellationToken;
 
@@ -39,10 +40,45 @@ struct Registry {
     served: BTreeMap<FunctionId, Registered>,
     /// Where a handler takes the place of another, it knows what that has done.
     outcomes: BTreeMap<FunctionId, Arc<Mutex<Outcomes<Awaited>>>>,
+    /// The time of the newest call among the outcomes that were released.
+    released_at: Option<Instant>,
     generations: u64,
 }
 
 impl Registry {
+    /// Releases the expired outcomes of functions that are no longer served.
+    fn release_outcomes(&mut self, now: Instant) {
+        self.outcomes.retain(|_, outcomes| {
+            let Some(outcomes) = Arc::get_mut(outcomes) else {
+                return true;
+            };
+            let used_at = outcomes.get_mut().ignore_poison().used_at();
+            let is_needed = used_at.is_some_and(|at| now.since(at) < KEPT_FOR);
+            if !is_needed {
+                self.released_at = self.released_at.max(used_at);
+            }
+            is_needed
+        });
+    }
+
+    /// Returns the outcomes of `function`, which the node serves in the run `run`.
+    fn outcomes(
+        &mut self,
+        now: Instant,
+        function: FunctionId,
+        run: Incarnation,
+    ) -> Arc<Mutex<Outcomes<Awaited>>> {
+        self.release_outcomes(now);
+        // Safety: the released outcomes may have been of this function, and a retry of one of those
+        // calls must not run again.
+        let new = || {
+            Arc::new(Mutex::new(
+                Outcomes::new(run).after_discarded(self.released_at),
+            ))
+        };
+        self.outcomes.entry(function).or_insert_with(new).clone()
+    }
+
     /// Returns the served functions with the digests of their schemas.
     fn offered(&self) -> impl Iterator<Item = (FunctionId, Digest)> {
         (self.served.iter()).map(|(function, it)| (*function, it.schema))
@@ -76,7 +112,7 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
         connections: foundation.connections.clone(),
         discovery: foundation.discovery.clone(),
         gates: foundation.gates.clone(),
-        meters: FunctionMeters::default(),
+        meters: FunctionMeters::new(foundation.tasks),
         registry: Mutex::default(),
         shutdown: CancellationToken::new(),
     }));
@@ -97,7 +133,7 @@ impl Functions {
 
     /// What was counted of the node's functions.
     pub(crate) fn metrics(&self) -> Vec<FunctionMetrics> {
-        self.0.meters.read()
+        self.0.meters.read(FunctionMetrics::new)
     }
 
     /// Serves a function from now on; gives what ends that.
@@ -137,13 +173,11 @@ impl Functions {
 
     /// What the calls with a key have come to.
     pub(super) fn outcomes(&self, function: FunctionId) -> Arc<Mutex<Outcomes<Awaited>>> {
-        let new = || Arc::new(Mutex::new(Outcomes::new(self.0.connections.incarnation())));
-        let mut registry = self.registry();
-        registry
-            .outcomes
-            .entry(function)
-            .or_insert_with(new)
-            .clone()
+        let (now, run) = (
+            self.0.tasks.runtime().now(),
+            self.0.connections.incarnation(),
+        );
+        self.registry().outcomes(now, function, run)
     }
 
     pub(super) fn exit(&self, function: FunctionId, generation: u64) {
@@ -212,5 +246,46 @@ impl fmt::Debug for Functions {
         f.debug_struct("Functions")
             .field("served", &self.served())
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::PeerId;
+    use smalti_base::time::Duration;
+    use smalti_messaging::functions::Repeats;
+    use smalti_messaging::functions::outcomes::Known;
+
+    use super::*;
+
+    #[test]
+    fn released_outcomes_do_not_let_a_retry_run_again() {
+        let run = Incarnation::from_bytes([1; 16]);
+        let call = (PeerId::from_bytes([1; 32]), [1; 16]);
+        let [closed, open, other] = ["closed", "open", "other"].map(FunctionId::from);
+        let start = Instant::ZERO + Duration::from_secs(60);
+        let mut registry = Registry::default();
+        let take = |registry: &mut Registry, ago, repeats| {
+            let (now, awaited) = (start + ago, crate::watch::channel(None).1);
+            let outcomes = registry.outcomes(now, closed, run);
+            outcomes
+                .lock()
+                .unwrap()
+                .take(now, now, call, repeats, awaited)
+        };
+        let retry = |registry: &mut Registry, ago| take(registry, ago, Some(Repeats { run, ago }));
+        let _served = registry.outcomes(start, open, run);
+        assert!(matches!(
+            take(&mut registry, Duration::ZERO, None),
+            Known::New
+        ));
+        assert!(matches!(
+            retry(&mut registry, KEPT_FOR / 2),
+            Known::Begun(_)
+        ));
+        registry.outcomes(start + KEPT_FOR, other, run);
+        assert!(!registry.outcomes.contains_key(&closed));
+        assert!(registry.outcomes.contains_key(&open));
+        assert!(matches!(retry(&mut registry, KEPT_FOR), Known::Forgotten));
     }
 }

@@ -150,7 +150,10 @@ where
             running: Arc::new(Semaphore::new(max_running)),
             requests: Arc::new(Semaphore::new(REQUESTS_KIB)),
             outcomes: functions.outcomes(function),
-            meter: functions.0.meters.of(function, Served::Here),
+            meter: functions
+                .0
+                .meters
+                .open((function, Served::Here), &function.label()),
             request: PhantomData,
         })
     }

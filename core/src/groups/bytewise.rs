@@ -67,6 +67,8 @@ pub(super) trait Bytewise: Any + Send {
     /// Whether that can be done.
     fn can_put_back(&self, state: &[Bytes]) -> Result<(), RestoreError>;
     fn is_canonical(&self) -> bool;
+    fn needs_validation(&self) -> bool;
+    fn validate(&self);
     fn publish(&self, version: Option<Version>);
     /// Where digests of states are.
     fn digested(&self) -> &Digested;
@@ -207,6 +209,14 @@ impl<M: StateMachine> Bytewise for Typed<M> {
 
     fn is_canonical(&self) -> bool {
         M::Snapshot::CANONICAL
+    }
+
+    fn needs_validation(&self) -> bool {
+        self.machine.needs_validation()
+    }
+
+    fn validate(&self) {
+        self.machine.validate();
     }
 
     fn publish(&self, version: Option<Version>) {

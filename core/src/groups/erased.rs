@@ -96,6 +96,19 @@ impl Erased {
         }
     }
 
+    /// See [`StateMachine::needs_validation`].
+    pub(super) fn needs_validation(&self) -> bool {
+        guard(&self.failed, || self.machine.needs_validation()) == Some(true)
+    }
+
+    /// Validates the state if it needs validation. The node must have caught up.
+    pub(super) fn validate(&self) {
+        if self.needs_validation() {
+            guard(&self.failed, || self.machine.validate());
+            self.look();
+        }
+    }
+
     /// Looks whether this node can have the state that it has now.
     fn look(&self) {
         self.changed.set(true);

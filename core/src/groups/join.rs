@@ -235,16 +235,12 @@ impl Joining {
         if let Some(generation) = recovered.as_ref().and_then(|it| it.hard_state.generation) {
             state = state.skipping(node.skipped.of(group, generation).await);
         }
-        let command_type = state.writer().command_type();
         let (now, config) = (node.tasks.runtime().now(), self.config.clone());
         let machine = GroupMachine::new(now, identity, config, recovered, state, self.groups.rng());
-        let mut machine = machine
+        let machine = machine
             .map_err(|RestoreError(why)| JoinError::Restore { group, why })?
             .with_readiness_check()
             .with_durable_events();
-        if let Some(command_type) = command_type {
-            machine = machine.with_command_type(command_type);
-        }
         Ok(match access {
             WriteAccess::Open => machine,
             WriteAccess::Reader(_) => machine.reading_only(),

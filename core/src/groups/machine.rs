@@ -129,6 +129,17 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
+    /// Returns whether the state may be unusable on this node, in a way that later commands can
+    /// repair. Such a state is [validated](Self::validate) once the node has caught up.
+    #[doc(hidden)]
+    fn needs_validation(&self) -> bool {
+        false
+    }
+
+    /// Validates a state that is current. A failure is reported by [`refusal`](Self::refusal).
+    #[doc(hidden)]
+    fn validate(&self) {}
+
     /// How eagerly this member leads. Default: like any other.
     fn leadership_preference(&self) -> LeadershipPreference {
         LeadershipPreference::Normal

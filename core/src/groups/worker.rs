@@ -1,6 +1,7 @@
 //! Runs a group's machine on a node.
 
 mod backups;
+mod validation;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,6 +114,8 @@ pub(super) struct Worker {
     leavers: Vec<LeaveRequest>,
     stopped: Option<Stopped>,
     has_ended: bool,
+    /// Whether the state was still waiting for validation at the end of the last turn.
+    is_unvalidated: bool,
     /// A simulator is told what this member holds once this entry is applied.
     witness_at: Index,
 }
@@ -135,6 +138,7 @@ impl Worker {
             leavers: Vec::new(),
             stopped: None,
             has_ended: false,
+            is_unvalidated: false,
             witness_at: Index::ZERO,
             parts,
         }
@@ -361,6 +365,9 @@ impl Worker {
     /// Carries out what the machine wants, and shows where it stands.
     fn end_turn(&mut self) {
         self.carry_out_all();
+        while self.validate_state() {
+            self.carry_out_all();
+        }
         let state = self.parts.machine.state();
         state.publish(self.version());
         for query in std::mem::take(&mut self.weak_reads) {
@@ -390,7 +397,16 @@ impl Worker {
         let status = self.parts.machine.status();
         let is_forming = status.generation.is_none();
         let waiting = self.wait.update(now, self.parts.group, is_forming);
-        let status = self.shown.updated(&status, waiting);
+        let mut status = self.shown.updated(&status, waiting);
+        if self.is_unvalidated {
+            // Conditions on the applied index promise that reads see those entries.
+            let is_same = status.generation == self.shown.generation;
+            status.applied = if is_same {
+                self.shown.applied
+            } else {
+                Index::ZERO
+            };
+        }
         if status != self.shown {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
@@ -417,6 +433,13 @@ impl Worker {
             let state = self.parts.machine.state();
             if state.failed().is_some() && !mutant!(self.config(), TornStateTold) {
                 break;
+            }
+            // Both outputs prove that this node has caught up.
+            if matches!(
+                output,
+                Output::ReadReady(..) | Output::Ended(_, Outcome::Applied(..))
+            ) {
+                state.validate();
             }
             // A caller that is told of an outcome finds it in the state.
             if !mutant!(self.config(), OutcomeBeforeEffect) {

@@ -1,17 +1,13 @@
 //! What is counted of functions.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use smalti_base::id::FunctionId;
-use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 
+use super::table::{Meter, Meters};
 use super::{Durations, Histogram};
-
-/// Functions of a node that are counted. What it serves or calls beyond that is not.
-const FUNCTIONS_MAX: usize = 1_024;
 
 /// Where a function runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +18,8 @@ pub enum Served {
     Elsewhere,
 }
 
-/// What a node has counted of a function since its start.
+/// The metrics of one function. They are removed five minutes after its last handler or caller
+/// on this node was dropped.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct FunctionMetrics {
@@ -40,12 +37,12 @@ pub struct FunctionMetrics {
 
 /// What a node counts of one function.
 #[derive(Debug, Default)]
-pub(crate) struct FunctionMeter {
+pub(crate) struct FunctionCounters {
     calls: Histogram,
     refused: AtomicU64,
 }
 
-impl FunctionMeter {
+impl FunctionCounters {
     pub(crate) fn record(&self, duration: Duration) {
         self.calls.record(duration, 1);
     }
@@ -55,36 +52,24 @@ impl FunctionMeter {
     }
 }
 
-/// Those of all functions of a node.
-#[derive(Default)]
-pub(crate) struct FunctionMeters(Mutex<BTreeMap<(FunctionId, Served), Metered>>);
+/// The counters of one function, held by its handler or caller.
+pub(crate) type FunctionMeter = Meter<FunctionCounters>;
 
-/// A function's name, and its meter.
-type Metered = (Arc<str>, Arc<FunctionMeter>);
+/// The counters of all functions of a node.
+pub(crate) type FunctionMeters = Meters<(FunctionId, Served), FunctionCounters>;
 
-impl FunctionMeters {
-    /// That of a function, for all of this node that serve or call it.
-    pub(crate) fn of(&self, function: FunctionId, served: Served) -> Arc<FunctionMeter> {
-        let mut meters = self.0.lock().ignore_poison();
-        if meters.len() >= FUNCTIONS_MAX && !meters.contains_key(&(function, served)) {
-            return Arc::default();
+impl FunctionMetrics {
+    pub(crate) fn new(
+        (function, served): (FunctionId, Served),
+        name: Arc<str>,
+        counters: &FunctionCounters,
+    ) -> Self {
+        Self {
+            function,
+            name,
+            served,
+            calls: counters.calls.read(),
+            refused: counters.refused.load(Ordering::Relaxed),
         }
-        let new = || (function.label().into(), Arc::default());
-        let (_, meter) = meters.entry((function, served)).or_insert_with(new);
-        meter.clone()
-    }
-
-    pub(crate) fn read(&self) -> Vec<FunctionMetrics> {
-        let meters = self.0.lock().ignore_poison();
-        let read = meters
-            .iter()
-            .map(|(&(function, served), (name, meter))| FunctionMetrics {
-                function,
-                name: name.clone(),
-                served,
-                calls: meter.calls.read(),
-                refused: meter.refused.load(Ordering::Relaxed),
-            });
-        read.collect()
     }
 }

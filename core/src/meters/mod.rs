@@ -4,6 +4,7 @@ mod functions;
 mod groups;
 mod histogram;
 mod streams;
+mod table;
 
 pub(crate) use self::functions::{FunctionMeter, FunctionMeters};
 pub use self::functions::{FunctionMetrics, Served};

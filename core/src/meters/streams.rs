@@ -1,17 +1,13 @@
 //! What is counted of streams.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use smalti_base::id::StreamId;
-use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 
+use super::table::{Meter, Meters};
 use super::{Durations, Histogram};
-
-/// Streams of a node that are counted. What it produces or consumes beyond that is not.
-const STREAMS_MAX: usize = 1_024;
 
 /// Which way messages go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +18,8 @@ pub enum Direction {
     Consumed,
 }
 
-/// What a node has counted of a stream since its start, over all producers or consumers that it had.
+/// The metrics of one stream, summed over its producers or consumers on this node. They are removed
+/// five minutes after the last of those was dropped.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StreamMetrics {
@@ -57,21 +54,20 @@ pub struct Kept {
 
 /// What a node counts of one stream.
 #[derive(Debug, Default)]
-pub(crate) struct StreamMeter {
+pub(crate) struct StreamCounters {
     messages: AtomicU64,
     bytes: AtomicU64,
     missed: AtomicU64,
     delays: Histogram,
 }
 
-/// Those of all streams of a node.
-#[derive(Default)]
-pub(crate) struct StreamMeters(Mutex<BTreeMap<(StreamId, Direction), Metered>>);
+/// The counters of one stream, held by its producer or consumer.
+pub(crate) type StreamMeter = Meter<StreamCounters>;
 
-/// A stream's name, and its meter.
-type Metered = (Arc<str>, Arc<StreamMeter>);
+/// The counters of all streams of a node.
+pub(crate) type StreamMeters = Meters<(StreamId, Direction), StreamCounters>;
 
-impl StreamMeter {
+impl StreamCounters {
     pub(crate) fn add(&self, messages: u64, bytes: usize) {
         self.messages.fetch_add(messages, Ordering::Relaxed);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -86,37 +82,21 @@ impl StreamMeter {
     }
 }
 
-impl StreamMeters {
-    /// That of a stream, for all who produce or consume it on this node.
-    pub(crate) fn of(
-        &self,
-        stream: StreamId,
-        name: &str,
-        direction: Direction,
-    ) -> Arc<StreamMeter> {
-        let mut meters = self.0.lock().ignore_poison();
-        if meters.len() >= STREAMS_MAX && !meters.contains_key(&(stream, direction)) {
-            return Arc::default();
+impl StreamMetrics {
+    pub(crate) fn new(
+        (stream, direction): (StreamId, Direction),
+        name: Arc<str>,
+        counters: &StreamCounters,
+    ) -> Self {
+        Self {
+            stream,
+            name,
+            direction,
+            messages: counters.messages.load(Ordering::Relaxed),
+            bytes: counters.bytes.load(Ordering::Relaxed),
+            missed: counters.missed.load(Ordering::Relaxed),
+            kept: None,
+            delays: counters.delays.read(),
         }
-        let new = || (name.into(), Arc::default());
-        let (_, meter) = meters.entry((stream, direction)).or_insert_with(new);
-        meter.clone()
-    }
-
-    pub(crate) fn read(&self) -> Vec<StreamMetrics> {
-        let meters = self.0.lock().ignore_poison();
-        let read = meters
-            .iter()
-            .map(|(&(stream, direction), (name, meter))| StreamMetrics {
-                stream,
-                name: name.clone(),
-                direction,
-                messages: meter.messages.load(Ordering::Relaxed),
-                bytes: meter.bytes.load(Ordering::Relaxed),
-                missed: meter.missed.load(Ordering::Relaxed),
-                kept: None,
-                delays: meter.delays.read(),
-            });
-        read.collect()
     }
 }

@@ -526,7 +526,7 @@ impl Streams {
                 inbox: parts.inbox.clone(),
                 roster: parts.roster.clone(),
                 notices,
-                meter: self.0.meters.of(stream, &name, Direction::Consumed),
+                meter: self.0.meters.open((stream, Direction::Consumed), &name),
                 close: parts.close.clone(),
                 shutdown: self.0.shutdown.clone(),
             },

@@ -264,6 +264,11 @@ impl Host for Worker {
                     machine::Event::Lagged { peer, messages } => {
                         self.counters(*peer).miss(*messages);
                     }
+                    machine::Event::HistoryLost { peer } => tracing::info!(
+                        stream = %self.subscribe.stream.label(),
+                        peer = %peer.short(),
+                        "producer no longer has the consumer's position; messages may be missing"
+                    ),
                     _ => {}
                 }
                 tracing::debug!(stream = %self.subscribe.stream.short(), ?event, "consumer");

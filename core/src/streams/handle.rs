@@ -121,7 +121,7 @@ pub(crate) fn start(
         gates: gates.clone(),
         registry: Mutex::default(),
         consumers: AtomicU64::new(0),
-        meters: StreamMeters::default(),
+        meters: StreamMeters::new(tasks),
         disk: DataDir::new(disk),
         shutdown: CancellationToken::new(),
     }));
@@ -168,7 +168,7 @@ impl Streams {
 
     /// What was counted of the node's streams.
     pub(crate) fn metrics(&self) -> Vec<StreamMetrics> {
-        let mut streams = self.0.meters.read();
+        let mut streams = self.0.meters.read(StreamMetrics::new);
         let registry = self.registry();
         for stream in &mut streams {
             if stream.direction == Direction::Produced

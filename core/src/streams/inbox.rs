@@ -112,16 +112,18 @@ impl Inbox {
     /// Lets a subscription put in messages.
     pub(super) fn begin(&self, attempt: AttemptId, accepted: Place) {
         let next = accepted.next;
-        self.lock().spans.insert(attempt, Span { accepted, next });
+        let span = Span {
+            first_run: accepted.instance,
+            accepted,
+            next,
+        };
+        self.lock().spans.insert(attempt, span);
     }
 
     /// What a subscription puts in from now on is of another life of the producer.
     pub(super) fn enter(&self, attempt: AttemptId, accepted: Place) {
         if let Some(span) = self.lock().spans.get_mut(&attempt) {
-            *span = Span {
-                accepted,
-                next: accepted.next,
-            };
+            (span.accepted, span.next) = (accepted, accepted.next);
         }
     }
 

@@ -613,6 +613,9 @@ impl Streams {
             self.0.tasks.spawn("fold messages", folding);
         }
         if let (Some(archive), Some(name)) = (&core.archive, &stored) {
+            registry
+                .histories
+                .retain(|_, writer| !writer.is_cancelled());
             let finished = CancellationToken::new();
             let writing = archive.clone().write(Writing {
                 fanout: core.fanout.clone(),
@@ -642,7 +645,7 @@ impl Streams {
                 online_when,
                 generation,
                 streams: self.clone(),
-                meter: self.0.meters.of(stream, &name, Direction::Produced),
+                meter: self.0.meters.open((stream, Direction::Produced), &name),
             },
         );
         let archive = core.archive.clone();

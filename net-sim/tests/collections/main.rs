@@ -11,6 +11,7 @@ mod deleting;
 mod kinds;
 mod map;
 mod meeting;
+mod migration;
 mod online;
 mod recovering;
 mod roles;

@@ -3,6 +3,7 @@
 #[path = "../common/cancel.rs"]
 mod cancel;
 mod cancellation;
+mod churn;
 mod declarations;
 mod first_contact;
 mod functions;
@@ -15,6 +16,7 @@ mod restarts;
 mod stalled_peers;
 mod stream_close;
 mod stream_history;
+mod stream_positions;
 mod stream_sinks;
 mod stream_switch;
 mod stream_types;

@@ -55,6 +55,8 @@ pub struct By<'a> {
     pub(crate) schemas: &'a Schemas,
     pub(crate) writer: &'a Arc<Written>,
     pub(crate) ours: Fingerprint,
+    /// Whether values that the local type cannot decode are accepted.
+    pub(crate) is_lenient: bool,
 }
 
 /// Why an item is not put to contents.
@@ -200,6 +202,7 @@ fn operations<O: Decode>(
     let decode = |is_measured| {
         let mut from = Decoder::new(&command.operations, by.schemas, Some(by.writer));
         from.is_measured = is_measured;
+        from.is_lenient = by.is_lenient;
         from.order = (!is_measured).then(|| Order::of(contents));
         // An operation takes a byte at least, so no count makes this run for long.
         let mut operations = Vec::new();

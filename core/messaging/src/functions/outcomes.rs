@@ -30,6 +30,8 @@ pub struct Outcomes<T> {
     bytes: usize,
     /// When the latest call was done that is forgotten.
     forgotten_at: Option<Instant>,
+    /// The last time at which a call was recorded or completed.
+    used_at: Option<Instant>,
     #[cfg(feature = "testing")]
     mutant: Option<Mutant>,
 }
@@ -55,9 +57,24 @@ impl<T: Clone> Outcomes<T> {
             done: VecDeque::new(),
             bytes: 0,
             forgotten_at: None,
+            used_at: None,
             #[cfg(feature = "testing")]
             mutant: None,
         }
+    }
+
+    /// Records that the node has discarded outcomes, of which the newest was from `used_at`.
+    #[must_use]
+    pub const fn after_discarded(mut self, used_at: Option<Instant>) -> Self {
+        self.forgotten_at = used_at;
+        self
+    }
+
+    /// Returns the last time at which a call was recorded or completed. The table may be discarded
+    /// [`KEPT_FOR`] later, if its successor is [notified](Self::after_discarded).
+    #[must_use]
+    pub const fn used_at(&self) -> Option<Instant> {
+        self.used_at
     }
 
     /// Takes note of a call that has `arrived` then, of which `kept` is kept where it is new.
@@ -85,6 +102,7 @@ impl<T: Clone> Outcomes<T> {
             }
         }
         self.known.insert(call, kept);
+        self.used_at = Some(now);
         Known::New
     }
 
@@ -92,6 +110,7 @@ impl<T: Clone> Outcomes<T> {
     pub fn done(&mut self, now: Instant, call: (PeerId, Key), bytes: usize) {
         self.done.push_back((now, call, bytes));
         self.bytes += bytes;
+        self.used_at = Some(now);
         self.forget(now);
     }
 

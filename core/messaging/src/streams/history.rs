@@ -140,7 +140,8 @@ pub enum Start {
     /// With the last so many messages of each producer. Those count too that the consumer's criteria do not choose.
     Last(u64),
     /// Where another consumer stood, as its `position` says. Of producers that it had not met: with all that they
-    /// keep.
+    /// keep. If a producer no longer has the history that the position belongs to, the consumer
+    /// reports `ConsumerEvent::HistoryLost` and starts with the oldest retained message.
     After(Position),
     /// With all that each producer keeps.
     Oldest,

@@ -130,7 +130,10 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             predicates: self.predicates,
             gate,
             online_when: self.online_when,
-            meter: functions.0.meters.of(self.function, Served::Elsewhere),
+            meter: functions
+                .0
+                .meters
+                .open((self.function, Served::Elsewhere), &self.function.label()),
             places: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             state: Mutex::new(State {
                 catalog: Catalog::default(),

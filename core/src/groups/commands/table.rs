@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
-use smalti_base::schema::{Schema, TypeInfo, decode_as};
+use smalti_base::schema::{Schema, TypeInfo, decode_as, fit};
 use smalti_base::{unique_id, wire};
 use smalti_consensus::ApplyContext;
 
@@ -75,9 +75,14 @@ fn restores<W: Item, R: Item>(value: W) -> bool {
     Serialized::<R>::from_chunks(&Serialized(value).chunks(64)).is_ok()
 }
 
+/// Returns whether a consumer of `R` subscribes to a producer of `W` and decodes `value`.
+fn consumes<W: Item, R: Item>(value: &W) -> bool {
+    fit::<R>(Schema::of::<W>()).is_readable && reads::<W, R>(value)
+}
+
 fn streams<Old: Item, New: Item>() -> &'static str {
-    let new_reads = reads::<Old, New>(&Old::plain());
-    let old_reads = [New::plain(), New::novel()].map(|value| reads::<New, Old>(&value));
+    let new_reads = consumes::<Old, New>(&Old::plain());
+    let old_reads = [New::plain(), New::novel()].map(|value| consumes::<New, Old>(&value));
     match (new_reads, old_reads) {
         (true, [true, true]) => "read by both versions",
         (true, [true, false]) => "read by both; old consumers miss new values",
@@ -198,12 +203,21 @@ changes! {
     wrap "make a field optional":
         pub(in super::super) struct T { a: u8 } = T { a: 1 };
         pub(in super::super) struct T { a: Option<u8> } = T { a: Some(1) }, T { a: None };
+    require "make an optional field required, if it is never missing or `None`":
+        pub(in super::super) struct T { a: Option<u8> } = T { a: Some(1) };
+        pub(in super::super) struct T { a: u8 } = T { a: 1 }, T { a: 2 };
     variant "add a variant":
         pub(in super::super) enum T { A } = T::A;
         pub(in super::super) enum T { B(u8), A } = T::A, T::B(1);
-    variant_other "add a variant, where the old type has one with `#[serde(other)]`":
+    variant_other "add a unit variant, if the old type has `#[serde(other)]`":
         pub(in super::super) enum T { A, #[serde(other)] Other } = T::A;
         pub(in super::super) enum T { A, B, #[serde(other)] Other } = T::A, T::B;
+    variant_other_newtype "add a newtype variant, even if the old type has `#[serde(other)]`":
+        pub(in super::super) enum T { A, #[serde(other)] Other } = T::A;
+        pub(in super::super) enum T { A, B(u8), #[serde(other)] Other } = T::A, T::B(1);
+    variant_other_fields "add a variant with fields, even if the old type has `#[serde(other)]`":
+        pub(in super::super) enum T { A, #[serde(other)] Other } = T::A;
+        pub(in super::super) enum T { A, B { b: u8 }, #[serde(other)] Other } = T::A, T::B { b: 1 };
     variant_removed "remove a variant that nobody has written":
         pub(in super::super) enum T { A, B(u8) } = T::A;
         pub(in super::super) enum T { A } = T::A, T::A;
@@ -212,11 +226,22 @@ changes! {
 #[test]
 fn the_book_says_what_becomes_of_each_change() {
     let page = include_str!("../../../../docs/src/types.md");
-    let rows = rows().into_iter();
-    let table: Vec<String> = rows.map(|row| format!("| {} |", row.join(" | "))).collect();
-    let table = table.join("\n");
-    assert!(
-        page.contains(&table),
-        "the book has another table than this:\n{table}"
-    );
+    let header = "| change | streams | commands of groups | values of collections | stored state |";
+    let documented: Vec<Vec<&str>> = page
+        .lines()
+        .skip_while(|line| *line != header)
+        .skip(2)
+        .take_while(|line| line.starts_with('|'))
+        .map(|line| line.trim_matches('|').split('|').map(str::trim).collect())
+        .collect();
+    let tested = rows();
+    for row in &documented {
+        let result = tested.iter().find(|tested| tested[0] == row[0]);
+        let result = result.unwrap_or_else(|| panic!("no test for the row {:?}", row[0]));
+        assert_eq!(row, result);
+    }
+    for [change, ..] in tested {
+        let is_documented = documented.iter().any(|row| row[0] == change);
+        assert!(is_documented, "the book has no row {change:?}");
+    }
 }

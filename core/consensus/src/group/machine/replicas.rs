@@ -15,11 +15,17 @@ use crate::{
 };
 
 impl<S: StateMachine> GroupMachine<S> {
-    /// Sets the type of this member's commands, which is announced to the other members.
-    #[must_use]
-    pub const fn with_command_type(mut self, command_type: TypeInfo) -> Self {
+    /// Announces the type of this member's commands to the other members, including those that
+    /// connect later. Returns `false` and does nothing if a type has already been announced.
+    pub fn announce_command_type(&mut self, command_type: TypeInfo) -> bool {
+        if self.command_type.is_some() {
+            return false;
+        }
         self.command_type = Some(command_type);
-        self
+        for peer in self.bonded_peers() {
+            self.announce_schemas(peer);
+        }
+        true
     }
 
     /// Returns the members that must be able to decode new commands, if they or their command types

@@ -88,11 +88,9 @@ fn start_with(config: Config) -> Subject {
     let rng = ChaCha8Rng::seed_from_u64(1);
     let boot = Boot::new(GroupId::named("test"), ME, config, State::default(), rng);
     let machine = boot.build(Instant::ZERO, None).unwrap();
-    let machine = machine.with_readiness_check().with_durable_events();
-    Driver::new(
-        machine.with_command_type(TypeInfo::of::<u32>()),
-        Instant::ZERO,
-    )
+    let mut machine = machine.with_readiness_check().with_durable_events();
+    machine.announce_command_type(TypeInfo::of::<u32>());
+    Driver::new(machine, Instant::ZERO)
 }
 
 /// Returns an in-memory voter that follows `A`, and the outputs of `A`'s first append.

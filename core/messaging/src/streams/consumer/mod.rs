@@ -27,9 +27,11 @@
 //!
 //! The consumer remembers its position in each producer's sequence. The next subscription resumes
 //! at that position, and messages that are no longer available are reported as missing, even if
-//! the producer has restarted.
+//! the producer has restarted. A producer that knows the position accepts the subscription in the
+//! same run. If it accepts in another run, the consumer reports that the history is lost.
 
 mod cost;
+mod positions;
 
 #[cfg(test)]
 mod tests;
@@ -47,7 +49,7 @@ use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 
 use super::history::Start;
-use super::{Backoff, Beginning, Place, Refusal};
+use super::{Backoff, Beginning, Place, ProducerInstance, Refusal};
 
 /// The most producers whose place in the sequence is kept after they are gone.
 const SEEN_MAX: usize = 4_096;
@@ -92,7 +94,9 @@ pub struct AttemptId(pub u64);
 /// The part of a producer's sequence that a subscription has received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// Where it began.
+    /// The run in which the producer accepted the subscription.
+    pub first_run: ProducerInstance,
+    /// The start of the subscription within its latest run.
     pub accepted: Place,
     /// The message that was due when it ended.
     pub next: u64,
@@ -263,6 +267,16 @@ pub enum Event {
         /// How many messages are missing.
         messages: u64,
     },
+    /// The consumer's position belongs to a history that the producer no longer has.
+    ///
+    /// The producer was restarted or rebuilt without a durable history, or the durable history was
+    /// deleted or has expired. Any messages that followed the position in that history are lost,
+    /// and their number is unknown. The consumer continues with the oldest message that the
+    /// producer retains, and receives no message twice.
+    HistoryLost {
+        /// The producer.
+        peer: PeerId,
+    },
 }
 
 /// Where a consumer stands with one producer.
@@ -339,6 +353,8 @@ pub struct Machine {
     /// What was received of whom, also of producers that are gone: they may come back.
     /// The number says which was met last.
     seen: BTreeMap<PeerId, (Place, u64)>,
+    /// The requested run of each resuming attempt that the producer has not answered yet.
+    resuming: BTreeMap<AttemptId, ProducerInstance>,
     /// The ends of all back-offs, and when those who are left have to have ended.
     deadlines: BTreeSet<(Instant, PeerId)>,
     /// When to look for better producers, where there are any to choose from.
@@ -369,6 +385,7 @@ impl Machine {
             attempts: BTreeMap::new(),
             leaving: BTreeMap::new(),
             seen,
+            resuming: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             review_at: None,
             better: None,
@@ -634,6 +651,9 @@ impl Machine {
             (None, Some(&(place, _))) => Beginning::At(place),
             (None, None) => self.config.start.beginning(),
         };
+        if let Beginning::At(place) = beginning {
+            self.resuming.insert(attempt, place.instance);
+        }
         self.outputs.push_back(Output::Subscribe {
             attempt,
             peer,
@@ -734,54 +754,8 @@ impl Machine {
         );
         self.outputs
             .push_back(Output::Event(Event::Subscribed { peer }));
+        self.check_history(attempt, peer, Some(accepted.instance));
         self.missing(peer, missing);
-    }
-
-    /// Notes where a subscription to `peer` has begun; gives how many messages are missing before it.
-    fn began_at(&mut self, peer: PeerId, accepted: Place) -> u64 {
-        let first = accepted.next;
-        let met = self.next_attempt;
-        let missing = match self.seen.insert(peer, (accepted, met)) {
-            // A producer that is met for the first time owes nothing of what it sent before.
-            None => 0,
-            Some((former, _)) if former.instance == accepted.instance => {
-                first.saturating_sub(former.next)
-            }
-            // It has restarted: all that it has sent since is missing.
-            Some(_) => first,
-        };
-        if self.seen.len() > SEEN_MAX {
-            // The one that was met longest ago: should it come back, what it still keeps comes again.
-            let gone = (self.seen.iter()).filter(|(peer, _)| !self.producers.contains_key(peer));
-            let forgotten = gone.min_by_key(|(_, (_, met))| *met);
-            if let Some(forgotten) = forgotten.map(|(peer, _)| *peer) {
-                self.seen.remove(&forgotten);
-            }
-        }
-        missing
-    }
-
-    /// Notes what a subscription to `peer` has received.
-    fn ended_at(&mut self, peer: PeerId, span: Option<Span>) {
-        let Some(Span { accepted, next }) = span else {
-            return;
-        };
-        // Nothing is missing where its beginning was told before.
-        let missing = self.began_at(peer, accepted);
-        self.missing(peer, missing);
-        // Safety: none of these comes again, and none after them is left out.
-        if let Some(seen) = self.seen.get_mut(&peer)
-            && !mutant!(self.config, ReceivedAskedForAgain)
-        {
-            seen.0.next = next;
-        }
-    }
-
-    fn missing(&mut self, peer: PeerId, messages: u64) {
-        if messages > 0 {
-            self.outputs
-                .push_back(Output::Event(Event::Lagged { peer, messages }));
-        }
     }
 
     fn lost(
@@ -791,6 +765,9 @@ impl Machine {
         span: Option<Span>,
         code: Option<CloseCode>,
     ) {
+        if let Some(&peer) = self.leaving.get(&attempt).or(self.attempts.get(&attempt)) {
+            self.check_history(attempt, peer, span.map(|span| span.first_run));
+        }
         if let Some(peer) = self.leaving.remove(&attempt) {
             self.ended_at(peer, span);
             return;
@@ -916,6 +893,7 @@ impl smalti_base::Machine for Machine {
             }
             Input::Refused { attempt, refusal } => {
                 if let Some(&peer) = self.attempts.get(&attempt) {
+                    self.resuming.remove(&attempt);
                     let event = Event::Refused {
                         peer,
                         refusal: refusal.clone(),

@@ -91,7 +91,11 @@ fn span(instance: ProducerInstance, first: u64, next: u64) -> Option<Span> {
         instance,
         next: first,
     };
-    Some(Span { accepted, next })
+    Some(Span {
+        first_run: instance,
+        accepted,
+        next,
+    })
 }
 
 fn lost(attempt: u64, span: Option<Span>) -> Input {
@@ -321,9 +325,36 @@ fn what_a_restarted_producer_has_sent_before_it_is_subscribed_to_is_counted() {
         wait(&mut machine, &mut now);
         let life = ProducerInstance::from_bytes([life; 32]);
         former = span(life, first, 30);
+        let mut expected = subscribed_and_lagged(missing);
+        if attempt < 3 {
+            expected.insert(1, Output::Event(Event::HistoryLost { peer: peer(1) }));
+        }
         assert_eq!(
             handle(&mut machine, now, subscribed(attempt, life, first)),
-            subscribed_and_lagged(missing)
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_cancelled_attempt_reports_a_lost_history_only_if_it_was_accepted_in_another_run() {
+    let other = ProducerInstance::from_bytes([3; 32]);
+    for (first_run, is_lost) in [(LIFE, false), (other, true)] {
+        let (mut machine, mut now) = (machine(), Instant::ZERO);
+        named(&mut machine, now, &[candidate(1)]);
+        handle(&mut machine, now, subscribed(0, LIFE, 0));
+        handle(&mut machine, now, lost(0, span(LIFE, 0, 10)));
+        wait(&mut machine, &mut now);
+        let rejected = Candidate {
+            accepted: false,
+            ..candidate(1)
+        };
+        named(&mut machine, now, &[rejected]);
+        let ended = span(other, 0, 5).map(|span| Span { first_run, ..span });
+        let event = Output::Event(Event::HistoryLost { peer: peer(1) });
+        assert_eq!(
+            handle(&mut machine, now, lost(1, ended)),
+            Vec::from_iter(is_lost.then_some(event))
         );
     }
 }

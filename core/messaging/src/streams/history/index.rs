@@ -35,10 +35,10 @@ pub struct FileInfo {
 /// The start of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// The position of the first message.
+    /// The position at which the producer accepts the subscription.
     pub place: Place,
-    /// The number of messages of earlier runs that the consumer asked for and that are no longer
-    /// retained. The consumer cannot compute this number from `place`.
+    /// The number of messages after `place` that are no longer retained, if the first retained
+    /// message belongs to a later run.
     pub missing: u64,
 }
 
@@ -171,15 +171,18 @@ impl Index {
             instance: run.instance,
             next: offset - run.first,
         };
-        let missing = match beginning {
-            Beginning::At(requested) if requested.instance != place.instance => {
-                let requested = self.offset(requested).unwrap_or(offset);
-                // The consumer itself counts the gap within the run that it starts in.
-                offset.saturating_sub(requested).saturating_sub(place.next)
-            }
-            _ => 0,
-        };
-        Some(Origin { place, missing })
+        // Accepting in the requested run tells the consumer that its position is still valid. The
+        // replay then announces the run that contains `offset`.
+        if let Beginning::At(requested) = *beginning
+            && requested.instance != place.instance
+            && let Some(requested_offset) = self.offset(&requested)
+        {
+            return Some(Origin {
+                place: requested,
+                missing: offset.saturating_sub(requested_offset),
+            });
+        }
+        Some(place.into())
     }
 }
 

@@ -356,7 +356,10 @@ fn a_position_among_messages_lost_in_a_crash_resumes_at_the_next_run() {
     let stored = Stored::with_three_runs();
     assert_eq!(
         stored.subscribe(Beginning::At(place(1, 20)), 2),
-        (place(2, 0), vec![messages(0..4)])
+        (
+            place(1, 20),
+            vec![Observed::Run(place(2, 0)), messages(0..4)]
+        )
     );
 }
 
@@ -369,11 +372,14 @@ fn expired_messages_of_earlier_runs_are_reported_as_missing() {
     assert_eq!(stored.index.remove_oldest_file(), Some(1));
     assert_eq!(stored.index.expired_file(&limits(1), at(0)), None);
     let (start, observed) = stored.subscribe(Beginning::At(place(0, 6)), 2);
-    // The consumer derives the five expired messages of run 1 from the start position.
-    assert_eq!(start, place(1, 5));
+    assert_eq!(start, place(0, 6));
     assert_eq!(
         observed[..3],
-        [Observed::Missing(4), Observed::Run(start), messages(5..8)]
+        [
+            Observed::Missing(9),
+            Observed::Run(place(1, 5)),
+            messages(5..8)
+        ]
     );
 }
 

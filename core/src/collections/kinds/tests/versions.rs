@@ -62,6 +62,17 @@ mod third {
     }
 }
 
+/// A version that requires the note, so it cannot decode most values of the others.
+mod fourth {
+    use super::{Deserialize, Serialize};
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    pub(super) struct Order {
+        pub(super) note: String,
+        pub(super) count: u64,
+    }
+}
+
 /// A type of values, of which there are a few.
 trait Version: Value + Debug {
     fn of(number: u8) -> Self;
@@ -112,6 +123,16 @@ impl Version for third::Order {
     }
 }
 
+impl Version for fourth::Order {
+    fn of(_: u8) -> Self {
+        unreachable!("it never writes")
+    }
+
+    fn count(&self) -> u64 {
+        self.count
+    }
+}
+
 /// Members that apply the same commands.
 struct Members {
     all: Vec<Any>,
@@ -142,7 +163,7 @@ impl Members {
         let mut request = batch.operations.into_request();
         for _ in 0..5 {
             let writer = &self.all[at];
-            let command = request.command(writer.types(), writer.schemas()).unwrap();
+            let command = request.command(writer.types(), writer.schemas());
             let outcome = self.apply(&command);
             let writer = &self.all[at];
             match outcome {
@@ -194,6 +215,8 @@ type Ask<C> = fn(&mut Batch<C>, &mut ChaCha8Rng);
 
 /// What members of all versions see of a collection.
 type See<C, S> = fn(&C) -> S;
+
+type SeeAll<A, B, C, D, S> = (See<A, S>, See<B, S>, See<C, S>, See<D, S>);
 
 fn ask_map<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rng) {
     let maybe = |rng: &mut ChaCha8Rng| rng.random_bool(0.7).then(|| V::of(draw(rng, 6)));
@@ -296,14 +319,19 @@ fn ask_once<V: Version>(batch: &mut Batch<Once<V>>, rng: &mut ChaCha8Rng) {
     };
 }
 
-/// Has writers of two versions write at random, while members of three apply it; `counts` is what all of them see.
-fn check<A: Collection, B: Collection, C: Collection, S: PartialEq + Debug>(
+/// Applies random writes of two versions on members of four versions, and compares their `counts`.
+fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialEq + Debug>(
     seed: u64,
     (ask_a, ask_b): (Ask<A>, Ask<B>),
-    counts: (See<A, S>, See<B, S>, See<C, S>),
+    counts: SeeAll<A, B, C, D, S>,
 ) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let mut members = Members::new([Any::new::<A>(), Any::new::<B>(), Any::new::<C>()]);
+    let mut members = Members::new([
+        Any::new::<A>(),
+        Any::new::<B>(),
+        Any::new::<C>(),
+        Any::new::<D>(),
+    ]);
     for _ in 0..60 {
         let operations = if rng.random_bool(0.7) {
             1
@@ -321,7 +349,7 @@ fn check<A: Collection, B: Collection, C: Collection, S: PartialEq + Debug>(
             members.commit(1, batch)
         };
         if rng.random_bool(0.1) {
-            let (to, from) = (draw(&mut rng, 3).into(), draw(&mut rng, 3).into());
+            let (to, from) = (draw(&mut rng, 4).into(), draw(&mut rng, 4).into());
             members.restore(to, from, draw(&mut rng, 200).into());
         }
     }
@@ -329,6 +357,14 @@ fn check<A: Collection, B: Collection, C: Collection, S: PartialEq + Debug>(
     let seen = (counts.0)(&members.seen(0));
     assert_eq!(seen, (counts.1)(&members.seen(1)));
     assert_eq!(seen, (counts.2)(&members.seen(2)));
+    // Only the values that are present decide whether the fourth version can continue.
+    let present = smalti_collections::collection::<D>(&members.all[0].freeze().chunks(64));
+    let strict = &mut members.all[3];
+    strict.validate();
+    assert_eq!(strict.conflict().is_none(), present.is_ok());
+    // Reading panics if an undecodable value is visible.
+    let visible = (counts.3)(&strict.visible().into_collection());
+    assert!(present.is_err() || visible == seen);
 }
 
 proptest! {
@@ -338,7 +374,7 @@ proptest! {
             map.iter().map(|(key, value)| (key.clone(), value.count())).collect()
         }
         let ask = (ask_map::<first::Order> as Ask<_>, ask_map::<second::Order> as Ask<_>);
-        check(seed, ask, (counts, counts, counts::<third::Order>));
+        check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -348,7 +384,7 @@ proptest! {
             entries.map(|(priority, key, value)| (*priority, key.clone(), value.count())).collect()
         }
         let ask = (ask_queue::<first::Order> as Ask<_>, ask_queue::<second::Order> as Ask<_>);
-        check(seed, ask, (counts, counts, counts::<third::Order>));
+        check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -357,7 +393,7 @@ proptest! {
             items.iter().map(V::count).collect()
         }
         let ask = (ask_vec::<first::Order> as Ask<_>, ask_vec::<second::Order> as Ask<_>);
-        check(seed, ask, (counts, counts, counts::<third::Order>));
+        check(seed, ask, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -366,12 +402,12 @@ proptest! {
             cell.read().map(V::count)
         }
         let ask = (ask_cell::<first::Order> as Ask<_>, ask_cell::<second::Order> as Ask<_>);
-        check(seed, ask, (of_cell, of_cell, of_cell::<third::Order>));
+        check(seed, ask, (of_cell, of_cell, of_cell::<third::Order>, of_cell::<fourth::Order>));
         fn of_once<V: Version>(once: &Once<V>) -> Option<u64> {
             once.read().map(V::count)
         }
         let ask = (ask_once::<first::Order> as Ask<_>, ask_once::<second::Order> as Ask<_>);
-        check(seed, ask, (of_once, of_once, of_once::<third::Order>));
+        check(seed, ask, (of_once, of_once, of_once::<third::Order>, of_once::<fourth::Order>));
     }
 
     #[test]
@@ -387,7 +423,7 @@ proptest! {
         }
         let mut members = Members::new([Any::new::<Orders<first::Order>>(), Any::new::<Orders<second::Order>>()]);
         let request = batch.operations.into_request();
-        let mut command = request.command(members.all[0].types(), &Schemas::default()).unwrap();
+        let mut command = request.command(members.all[0].types(), &Schemas::default());
         let mut operations = command.operations.to_vec();
         for (at, byte) in changes {
             let at = at.index(operations.len());
@@ -454,7 +490,7 @@ fn what_one_version_cannot_read_stops_it_alone() {
         let (batch, _) = one::<Orders<second::Order>, _>(|it| it.insert(1, value));
         let writer = &members[1];
         let request = batch.operations.into_request();
-        let command = request.command(writer.types(), writer.schemas()).unwrap();
+        let command = request.command(writer.types(), writer.schemas());
         members.each_mut().map(|it| it.apply(Index(1), &command))
     };
     let read = commit(&mut members, order(1, None));
@@ -465,17 +501,20 @@ fn what_one_version_cannot_read_stops_it_alone() {
     };
     let [_, applied] = commit(&mut members, stop);
     assert!(matches!(applied, Outcome::Applied(_)));
-    let [first, second] = &members;
+    let [first, second] = &mut members;
+    assert!(first.is_hidden() && first.conflict().is_none());
+    first.validate();
     let says = first.conflict().unwrap().to_string();
     let place = "`Order.kind::Stop`: a variant there, unknown here";
     assert!(says.contains(place), "{says}");
     assert_eq!(second.conflict(), None);
-    // Nothing of it was applied there, and a snapshot tells the same.
-    let seen: Orders<first::Order> = first.freeze().into_collection();
+    // The value is not visible there, and a snapshot has the same effect.
+    let seen: Orders<first::Order> = first.visible().into_collection();
     assert_eq!(seen.get(&1).map(|it| it.count), Some(1));
     let chunks = second.freeze().chunks(64);
     let mut restored = Any::new::<Orders<first::Order>>();
     restored.restore(&chunks).unwrap();
+    restored.validate();
     assert_eq!(restored.conflict(), first.conflict());
     let discarded = smalti_collections::collection::<Orders<first::Order>>(&chunks);
     assert!(discarded.unwrap_err().0.contains(place));
@@ -520,17 +559,13 @@ fn other_keys_are_refused_and_named() {
 }
 
 #[test]
-fn who_comes_with_quite_another_type_writes_nothing() {
+fn a_writer_that_has_not_seen_the_other_types_writes_nothing() {
     let mut members = Members::new([Any::new::<Orders<first::Order>>()]);
     let (insert, _) = one::<Orders<_>, _>(|it| it.insert(1, first::Order::of(1)));
     members.commit::<Orders<first::Order>>(0, insert).unwrap();
     let (wrong, _) = one::<Orders<String>, _>(|it| it.insert(1, "bread".to_owned()));
     let (wrong, types) = (wrong.operations.into_request(), Orders::<String>::types());
-    // Whether it knows of the others yet or not.
-    let known = wrong.command(&types, members.all[0].schemas()).unwrap_err();
-    let says = known.to_string();
-    assert!(says.contains("`Order`: Order there, String here"), "{says}");
-    let unknown = wrong.command(&types, &Schemas::default()).unwrap();
+    let unknown = wrong.command(&types, &Schemas::default());
     assert_eq!(members.apply(&unknown), Outcome::UnknownSchema);
 }
 
@@ -604,9 +639,9 @@ fn who_takes_fewer_values_of_the_same_type_stops_and_no_other() {
         .operations
         .into_request()
         .command(&types, &Schemas::default());
-    let command = command.unwrap();
     let mut strict = Any::new::<Cell<strict::Email>>();
     strict.apply(Index(1), &command);
+    strict.validate();
     let refused = ReadError::Refused {
         path: "value".to_owned(),
         reason: "there is no @".to_owned(),
@@ -628,6 +663,25 @@ fn who_takes_fewer_values_of_the_same_type_stops_and_no_other() {
         Any::new::<Cell<String>>(),
     ]);
     assert_eq!(members.apply(&malformed), Outcome::Malformed);
+}
+
+#[test]
+fn a_rejected_value_of_the_same_schema_does_not_matter_once_it_is_replaced() {
+    let mut members = Members::new([
+        Any::new::<Cell<String>>(),
+        Any::new::<Cell<strict::Email>>(),
+    ]);
+    for text in ["nobody", "a@example.com"] {
+        let (write, _) = one::<Cell<String>, _>(|it| it.write(text.to_owned()));
+        members.commit(0, write).unwrap();
+        members.are_level();
+    }
+    let strict = &mut members.all[1];
+    strict.validate();
+    assert!(!strict.is_hidden() && strict.conflict().is_none());
+    assert_eq!(strict.history().above(Index::ZERO), None);
+    let cell: Cell<strict::Email> = strict.visible().into_collection();
+    assert_eq!(cell.read().map(|it| &*it.0), Some("a@example.com"));
 }
 
 /// A price as people write it.
@@ -724,7 +778,7 @@ fn who_cannot_order_what_others_can_stops_and_no_other() {
     let mut new = Any::new::<Set<mended::Price>>();
     let (batch, _) = one::<Set<_>, _>(|it| it.insert(mended::Price(f64::NAN)));
     let request = batch.operations.into_request();
-    let command = request.command(new.types(), new.schemas()).unwrap();
+    let command = request.command(new.types(), new.schemas());
     assert!(matches!(new.apply(Index(1), &command), Outcome::Applied(_)));
     old.apply(Index(1), &command);
     let says = old.conflict().unwrap().to_string();

@@ -176,6 +176,7 @@ proptest! {
                         Event::Refused { .. }
                         | Event::Differs { .. }
                         | Event::Lagged { .. }
+| Event::HistoryLost { .. }
                         | Event::Live { .. }
                         | Event::Waiting { .. },
                     ) => {}

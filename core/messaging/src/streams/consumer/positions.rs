@@ -1,0 +1,72 @@
+//! The consumer's position in each producer's sequence, and the detection of gaps.
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+
+use super::{AttemptId, Event, Machine, Output, SEEN_MAX, Span};
+use crate::streams::{Place, ProducerInstance};
+
+impl Machine {
+    /// Reports a lost history if `attempt` was accepted in another run than it requested.
+    /// `accepted` is `None` if the attempt has ended without being accepted.
+    pub(super) fn check_history(
+        &mut self,
+        attempt: AttemptId,
+        peer: PeerId,
+        accepted: Option<ProducerInstance>,
+    ) {
+        if let (Some(requested), Some(accepted)) = (self.resuming.remove(&attempt), accepted)
+            && requested != accepted
+        {
+            self.outputs
+                .push_back(Output::Event(Event::HistoryLost { peer }));
+        }
+    }
+
+    /// Notes where a subscription to `peer` has begun; gives how many messages are missing before it.
+    pub(super) fn began_at(&mut self, peer: PeerId, accepted: Place) -> u64 {
+        let first = accepted.next;
+        let met = self.next_attempt;
+        let missing = match self.seen.insert(peer, (accepted, met)) {
+            // A producer that is met for the first time owes nothing of what it sent before.
+            None => 0,
+            Some((former, _)) if former.instance == accepted.instance => {
+                first.saturating_sub(former.next)
+            }
+            // It has restarted: all that it has sent since is missing.
+            Some(_) => first,
+        };
+        if self.seen.len() > SEEN_MAX {
+            // The one that was met longest ago: should it come back, what it still keeps comes again.
+            let gone = (self.seen.iter()).filter(|(peer, _)| !self.producers.contains_key(peer));
+            let forgotten = gone.min_by_key(|(_, (_, met))| *met);
+            if let Some(forgotten) = forgotten.map(|(peer, _)| *peer) {
+                self.seen.remove(&forgotten);
+            }
+        }
+        missing
+    }
+
+    /// Notes what a subscription to `peer` has received.
+    pub(super) fn ended_at(&mut self, peer: PeerId, span: Option<Span>) {
+        let Some(Span { accepted, next, .. }) = span else {
+            return;
+        };
+        // Nothing is missing where its beginning was told before.
+        let missing = self.began_at(peer, accepted);
+        self.missing(peer, missing);
+        // Safety: none of these comes again, and none after them is left out.
+        if let Some(seen) = self.seen.get_mut(&peer)
+            && !mutant!(self.config, ReceivedAskedForAgain)
+        {
+            seen.0.next = next;
+        }
+    }
+
+    pub(super) fn missing(&mut self, peer: PeerId, messages: u64) {
+        if messages > 0 {
+            self.outputs
+                .push_back(Output::Event(Event::Lagged { peer, messages }));
+        }
+    }
+}

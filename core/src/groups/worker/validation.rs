@@ -1,0 +1,35 @@
+//! Deferred validation of a state that this node may be unable to use.
+//!
+//! A snapshot or an old log entry can contain values that the local types cannot decode and that
+//! later entries replace. Only the state of a member that has caught up decides whether it stops.
+
+use super::Worker;
+
+impl Worker {
+    /// Validates the state if this node has caught up, and announces the local command type once
+    /// the state is valid. Returns whether the group may have new outputs.
+    pub(super) fn validate_state(&mut self) -> bool {
+        let machine = &mut self.parts.machine;
+        let state = machine.state();
+        if state.needs_validation() {
+            let status = machine.status();
+            if status.is_ready || status.awaits_vote {
+                state.validate();
+            }
+        }
+        let was_unvalidated = std::mem::replace(&mut self.is_unvalidated, state.needs_validation());
+        if self.is_unvalidated && !was_unvalidated {
+            tracing::info!(
+                group = %self.parts.backups.name,
+                "found values that cannot be decoded; checking again after catching up"
+            );
+        }
+        // The other members refuse writes that an announced type cannot decode, even after this
+        // node has stopped. A node that may be about to stop must not block them.
+        if self.is_unvalidated || state.failed().is_some() {
+            return false;
+        }
+        let command_type = self.parts.writer.command_type();
+        command_type.is_some_and(|it| machine.announce_command_type(it))
+    }
+}

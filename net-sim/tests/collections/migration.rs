@@ -1,0 +1,337 @@
+//! The usual migration: add an optional field, rewrite all values, then require the field.
+
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
+
+use std::cell::{Cell as Flag, RefCell};
+use std::future::pending;
+use std::rc::Rc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use smalti_core::Network;
+use smalti_core::collections::{
+    Cell, CollectionConfig, Map, Once, OpenError, PriorityQueue, SchemaConflict, Value,
+    Vec as List, Writer,
+};
+use smalti_core::groups::{ConsensusConfig, Storage};
+use smalti_sim::{AppResult, Simulation, sleep};
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Initial {
+    id: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Optional {
+    id: u32,
+    currency: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Required {
+    id: u32,
+    currency: String,
+}
+
+fn optional(id: u32) -> Optional {
+    let currency = Some("EUR".to_owned());
+    Optional { id, currency }
+}
+
+fn required(id: u32) -> Required {
+    let currency = "EUR".to_owned();
+    Required { id, currency }
+}
+
+/// The location of the old values when a node restarts.
+#[derive(Clone, Copy)]
+enum Stored {
+    Log,
+    Snapshot,
+}
+
+fn config(stored: Stored) -> CollectionConfig {
+    let config = CollectionConfig::default().with_storage(Storage::Durable);
+    match stored {
+        Stored::Log => config,
+        Stored::Snapshot => config.with_consensus_config(
+            ConsensusConfig::default()
+                .with_snapshot_interval(32)
+                .with_log_window(4),
+        ),
+    }
+}
+
+/// The number of writes after which a [`Stored::Snapshot`] collection has taken a snapshot.
+const WRITES: u32 = 36;
+
+/// One collection of each kind that has values, or the error from opening it.
+struct All<V: Value> {
+    map: Result<Writer<Map<u32, V>>, OpenError>,
+    list: Result<Writer<List<V>>, OpenError>,
+    queue: Result<Writer<PriorityQueue<u32, u32, V>>, OpenError>,
+    cell: Result<Writer<Cell<V>>, OpenError>,
+    once: Result<Writer<Once<V>>, OpenError>,
+}
+
+impl<V: Value> All<V> {
+    async fn open(network: &Network, stored: Stored) -> Self {
+        Self {
+            map: Map::builder(network, "map")
+                .with_config(config(stored))
+                .online_writer()
+                .await,
+            list: List::builder(network, "list")
+                .with_config(config(stored))
+                .online_writer()
+                .await,
+            queue: PriorityQueue::builder(network, "queue")
+                .with_config(config(stored))
+                .online_writer()
+                .await,
+            cell: Cell::builder(network, "cell")
+                .with_config(config(stored))
+                .online_writer()
+                .await,
+            once: Once::builder(network, "once")
+                .with_config(config(stored))
+                .online_writer()
+                .await,
+        }
+    }
+
+    /// Writes `value`, and removes the oldest item of the list if it then has more than two.
+    async fn put(&self, key: u32, value: V) -> AppResult {
+        self.map.clone()?.insert(key, value.clone()).await?;
+        self.queue.clone()?.insert(0, key, value.clone()).await?;
+        self.cell.clone()?.write(value.clone()).await?;
+        let list = self.list.clone()?;
+        list.push_back(value).await?;
+        if list.len() > 2 {
+            list.pop_front().await?;
+        }
+        Ok(())
+    }
+}
+
+async fn release(network: &Network, number: u32, stored: Stored, is_complete: bool) -> AppResult {
+    if number == 1 {
+        let all = All::<Initial>::open(network, stored).await;
+        for id in 0..WRITES {
+            all.put(id % 2, Initial { id }).await?;
+        }
+        // A `Once` cannot be rewritten, so only the incomplete migration has an old value in it.
+        if !is_complete {
+            all.once?.write(Initial { id: 0 }).await?.unwrap();
+        }
+    } else if number == 2 {
+        let all = All::<Optional>::open(network, stored).await;
+        all.put(0, optional(0)).await?;
+        if is_complete {
+            all.put(1, optional(1)).await?;
+            all.once?.write(optional(1)).await?.unwrap();
+        } else {
+            all.cell?
+                .write(Optional {
+                    id: 1,
+                    currency: None,
+                })
+                .await?;
+        }
+    } else if is_complete {
+        let all = All::<Required>::open(network, stored).await;
+        let (map, both) = (all.map.clone()?, [required(0), required(1)]);
+        assert_eq!([0, 1].map(|key| map.get(&key).unwrap()), both);
+        assert_eq!(all.list.clone()?.iter().collect::<Vec<_>>(), both);
+        let queue = all.queue.clone()?;
+        assert_eq!([0, 1].map(|key| queue.get(&key).unwrap()), both);
+        assert_eq!(all.cell.clone()?.read(), Some(required(1)));
+        assert_eq!(all.once.clone()?.read(), Some(required(1)));
+        let mut changes = map.changes(None);
+        let lagged = changes.next().await.unwrap().unwrap_err();
+        assert_eq!(
+            (lagged.view.len(), lagged.view.version()),
+            (2, map.version())
+        );
+        all.put(0, required(7)).await?;
+        assert!(changes.next().await.unwrap().is_ok());
+    } else {
+        let All {
+            map,
+            list,
+            queue,
+            cell,
+            once,
+        } = All::<Required>::open(network, stored).await;
+        for error in [map.err(), list.err(), queue.err(), cell.err(), once.err()] {
+            assert_names_the_field(error);
+        }
+        // The previous release still finds all data.
+        let map = All::<Optional>::open(network, stored).await.map?;
+        assert_eq!(map.get(&0), Some(optional(0)));
+        assert_eq!(map.get(&1).map(|it| it.currency), Some(None));
+    }
+    Ok(())
+}
+
+#[track_caller]
+fn assert_names_the_field(error: Option<OpenError>) {
+    let Some(OpenError::Schema(SchemaConflict::Unreadable(error))) = error else {
+        panic!("{error:?}");
+    };
+    assert!(error.to_string().contains("currency"), "{error}");
+}
+
+fn migrate_one_node(stored: Stored, is_complete: bool) {
+    let finished = Rc::new(Flag::new(0));
+    let seen = finished.clone();
+    Simulation::new(0)
+        .duration(Duration::from_secs(300))
+        .service_with(
+            "node",
+            |builder| builder.with_data_dir("data"),
+            move |network| {
+                let finished = finished.clone();
+                async move {
+                    release(&network, finished.get() + 1, stored, is_complete).await?;
+                    finished.set(finished.get() + 1);
+                    pending().await
+                }
+            },
+        )
+        .script(move |control| {
+            let finished = seen.clone();
+            async move {
+                for number in 1..=3 {
+                    control.wait_until(|| finished.get() == number).await;
+                    if number < 3 {
+                        control.crash("node");
+                        control.restart("node");
+                    }
+                }
+            }
+        })
+        .run()
+        .unwrap();
+}
+
+#[test]
+fn a_field_can_become_required_after_a_backfill() {
+    migrate_one_node(Stored::Log, true);
+    migrate_one_node(Stored::Snapshot, true);
+}
+
+#[test]
+fn one_remaining_old_value_is_reported() {
+    migrate_one_node(Stored::Log, false);
+    migrate_one_node(Stored::Snapshot, false);
+}
+
+const HOSTS: [&str; 3] = ["a", "b", "c"];
+
+/// The state that the script shares with the three nodes.
+#[derive(Default)]
+struct Board {
+    releases: [Flag<u32>; 3],
+    /// The number of writes of each node since the last restart of any node.
+    writes: [Flag<u32>; 3],
+    /// The error of a node that failed to open the map.
+    error: RefCell<Option<OpenError>>,
+}
+
+/// Rewrites the value of this host for as long as the node runs.
+async fn write<V: Value>(
+    network: &Network,
+    host: usize,
+    board: &Board,
+    stored: Stored,
+    value: fn(u32) -> V,
+) -> AppResult {
+    let map = match Map::<usize, V>::builder(network, "map")
+        .with_config(config(stored))
+        .online_writer()
+        .await
+    {
+        Ok(map) => map,
+        Err(error) => {
+            board.error.replace(Some(error));
+            return pending().await;
+        }
+    };
+    for id in 0.. {
+        map.insert(host, value(id)).await?;
+        assert!(map.get(&host) == Some(value(id)));
+        board.writes[host].set(board.writes[host].get() + 1);
+        sleep(Duration::from_millis(200)).await;
+    }
+    Ok(())
+}
+
+fn three_nodes(board: &Rc<Board>, stored: Stored) -> Simulation {
+    let mut simulation = Simulation::new(1).duration(Duration::from_secs(300));
+    for (host, name) in HOSTS.into_iter().enumerate() {
+        let board = board.clone();
+        simulation = simulation.service_with(
+            name,
+            |builder| builder.with_data_dir("data"),
+            move |network| {
+                let board = board.clone();
+                async move {
+                    match board.releases[host].get() {
+                        0 => write(&network, host, &board, stored, |id| Initial { id }).await,
+                        1 => write(&network, host, &board, stored, optional).await,
+                        _ => write(&network, host, &board, stored, required).await,
+                    }
+                }
+            },
+        );
+    }
+    simulation
+}
+
+#[test]
+fn three_nodes_migrate_in_two_rolling_upgrades() {
+    for stored in [Stored::Log, Stored::Snapshot] {
+        let board = Rc::new(Board::default());
+        let simulation = three_nodes(&board, stored).script(move |control| {
+            let board = board.clone();
+            async move {
+                let all_write = || {
+                    assert_eq!(*board.error.borrow(), None);
+                    board.writes.iter().all(|it| it.get() > WRITES / 3)
+                };
+                control.wait_until(all_write).await;
+                for release in [1, 2] {
+                    for (host, name) in HOSTS.into_iter().enumerate() {
+                        control.crash(name);
+                        board.releases[host].set(release);
+                        board.writes.iter().for_each(|it| it.set(0));
+                        control.restart(name);
+                        control.wait_until(all_write).await;
+                    }
+                }
+            }
+        });
+        simulation.run().unwrap();
+    }
+}
+
+#[test]
+fn a_premature_upgrade_of_one_node_does_not_block_the_others() {
+    let board = Rc::new(Board::default());
+    let simulation = three_nodes(&board, Stored::Snapshot).script(move |control| {
+        let board = board.clone();
+        async move {
+            let writes = |hosts: &[Flag<u32>]| hosts.iter().all(|it| it.get() > WRITES);
+            control.wait_until(|| writes(&board.writes)).await;
+            control.crash("a");
+            board.releases[0].set(2);
+            control.restart("a");
+            control.wait_until(|| board.error.borrow().is_some()).await;
+            assert_names_the_field(board.error.take());
+            board.writes.iter().for_each(|it| it.set(0));
+            control.wait_until(|| writes(&board.writes[1..])).await;
+        }
+    });
+    simulation.run().unwrap();
+}

@@ -1,0 +1,120 @@
+//! A consumer resumes from a stored position after its producer has started a new run.
+
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use smalti_core::Network;
+use smalti_core::streams::{ConsumerEvent, History, Start};
+use smalti_sim::{AppResult, Simulation, sleep, timeout};
+
+const SECONDS: fn(u64) -> Duration = Duration::from_secs;
+
+#[derive(Clone, Copy, PartialEq)]
+enum NewRun {
+    /// The node restarts, and the history was in memory.
+    Memory,
+    /// The application builds the producer again, and the history was in memory.
+    Rebuilt,
+    /// The node restarts with its durable history.
+    Disk,
+    /// The node restarts with an empty durable history.
+    EmptyDisk,
+}
+
+/// Sends `0..100`, and `100..end` after the consumer has left. The next run sends `200..205`.
+async fn produce(network: Network, new_run: NewRun, end: u32, is_first: bool) -> AppResult {
+    let build = || {
+        let history = match new_run {
+            NewRun::Memory | NewRun::Rebuilt => History::last(1_000),
+            NewRun::EmptyDisk if !is_first => History::durable("empty"),
+            NewRun::Disk | NewRun::EmptyDisk => History::durable("orders"),
+        };
+        network
+            .streams()
+            .producer::<u32>()
+            .with_history(history)
+            .build()
+            .unwrap()
+    };
+    let mut orders = build();
+    if is_first {
+        orders.send_many(0..100).await.unwrap();
+        sleep(SECONDS(20)).await;
+        orders.send_many(100..end).await.unwrap();
+        sleep(SECONDS(30)).await;
+        drop(orders);
+        sleep(SECONDS(1)).await;
+        orders = build();
+    }
+    orders.send_many(200..205).await.unwrap();
+    std::future::pending().await
+}
+
+async fn consume(network: Network, new_run: NewRun, end: u32) -> AppResult {
+    let consumer = |start| network.streams().consumer::<u32>().start(start).build();
+    let mut orders = consumer(Start::Oldest)?;
+    for number in 0..100 {
+        assert_eq!(orders.recv().await, Some(number));
+    }
+    let mut position = orders.position();
+    drop(orders);
+    sleep(SECONDS(55)).await;
+    let is_lost = new_run != NewRun::Disk;
+    let retained = if is_lost { 100..100 } else { 100..end };
+    // The second position belongs to the new run, so nothing is reported or delivered again.
+    for expected in [
+        (retained.chain(200..205).collect(), usize::from(is_lost)),
+        (Vec::new(), 0),
+    ] {
+        let mut orders = consumer(Start::After(position))?;
+        let (mut events, mut received, mut lost) = (orders.events(), Vec::new(), 0);
+        while let Some(Some(number)) = timeout(SECONDS(5), orders.recv()).await {
+            received.push(number);
+        }
+        while let Some(Some(Ok(event))) = timeout(SECONDS(1), events.recv()).await {
+            assert!(!matches!(event, ConsumerEvent::Lagged { .. }), "{event:?}");
+            lost += usize::from(matches!(event, ConsumerEvent::HistoryLost { .. }));
+        }
+        assert_eq!((received, lost), expected);
+        position = orders.position();
+    }
+    Ok(())
+}
+
+fn resume(new_run: NewRun, end: u32) {
+    let is_first = Rc::new(Cell::new(true));
+    Simulation::new(0)
+        .duration(SECONDS(180))
+        .host("consumer", move |network| consume(network, new_run, end))
+        .service_with(
+            "producer",
+            |builder| builder.with_data_dir("data"),
+            move |network| produce(network, new_run, end, is_first.replace(false)),
+        )
+        .script(move |control| async move {
+            control.sleep(SECONDS(30)).await;
+            if new_run != NewRun::Rebuilt {
+                control.crash("producer");
+                control.restart("producer");
+            }
+        })
+        .run()
+        .unwrap();
+}
+
+#[test]
+fn a_position_in_a_lost_history_is_reported() {
+    for new_run in [NewRun::Memory, NewRun::Rebuilt, NewRun::EmptyDisk] {
+        resume(new_run, 110);
+    }
+}
+
+#[test]
+fn a_position_in_a_durable_history_survives_a_restart() {
+    resume(NewRun::Disk, 110);
+    // The position is at the very end of the first run.
+    resume(NewRun::Disk, 100);
+}
