@@ -218,22 +218,21 @@ macro_rules! collection {
 ///
 /// | Option | Builder |
 /// | --- | --- |
-/// | `require: PREDICATE`, `online_when: CONDITION` | both |
+/// | `online_when: CONDITION` | both |
 /// | `accept_if: PREDICATE`, `max_consumers: N` | producer |
 /// | `buffer_size: N`, `disconnect_lagging: BOOL` | producer |
 /// | `subscribe_if: PREDICATE`, `criteria: CRITERIA`, `backoff: BACKOFF` | consumer |
 ///
-/// A prefix selects the builder, as in `producer require: PREDICATE` or `consumer buffer_size: N`.
+/// A prefix selects the builder, as in `consumer buffer_size: N`.
 ///
-/// For tickets, the prefix instead names the nodes that must present a ticket to the
-/// [validator](crate::tickets::TicketValidator). If several options apply to a node, it needs a
-/// valid ticket for each.
+/// For `require` and `require_ticket`, the prefix instead names the nodes that must meet the
+/// requirement, and the other side checks it. A node must meet all requirements that apply to it.
 ///
-/// | Option | Nodes that need a ticket |
+/// | Option | Nodes that must meet the requirement |
 /// | --- | --- |
-/// | `require_ticket: VALIDATOR` | producers and consumers |
-/// | `producer require_ticket: VALIDATOR` | producers |
-/// | `consumer require_ticket: VALIDATOR` | consumers |
+/// | `require: PREDICATE`, `require_ticket: VALIDATOR` | producers and consumers |
+/// | `producer require: PREDICATE`, `producer require_ticket: VALIDATOR` | producers |
+/// | `consumer require: PREDICATE`, `consumer require_ticket: VALIDATOR` | consumers |
 ///
 /// # Examples
 /// ```
@@ -254,7 +253,7 @@ macro_rules! collection {
 /// stream!(pub consumer Visits = String, "shop.visits");
 /// stream!(
 ///     producer Sales = u64, "shop.sales",
-///     require: |peer| peer.tags().contains(&"accounting".into()),
+///     consumer require: |peer| peer.tags().contains(&"accounting".into()),
 ///     max_consumers: 4,
 /// );
 ///
@@ -304,12 +303,16 @@ macro_rules! stream {
             }
         }
     };
-    // `$side` is the builder. A ticket is validated by the side opposite to its holder.
+    // `$side` is the builder. A requirement is checked by the side opposite to its prefix.
     (@option $side:ident $builder:ident, require_ticket: $value:expr) => { $builder.require_ticket($value) };
     (@option producer $builder:ident, consumer require_ticket: $value:expr) => { $builder.require_ticket($value) };
     (@option producer $builder:ident, producer require_ticket: $value:expr) => { $builder };
     (@option consumer $builder:ident, producer require_ticket: $value:expr) => { $builder.require_ticket($value) };
     (@option consumer $builder:ident, consumer require_ticket: $value:expr) => { $builder };
+    (@option producer $builder:ident, consumer require: $value:expr) => { $builder.require($value) };
+    (@option producer $builder:ident, producer require: $value:expr) => { $builder };
+    (@option consumer $builder:ident, producer require: $value:expr) => { $builder.require($value) };
+    (@option consumer $builder:ident, consumer require: $value:expr) => { $builder };
     // Other options with a prefix apply to the builder that the prefix names.
     (@option producer $builder:ident, producer $key:ident: $value:expr) => { $crate::stream!(@call $builder, $key: $value) };
     (@option consumer $builder:ident, consumer $key:ident: $value:expr) => { $crate::stream!(@call $builder, $key: $value) };

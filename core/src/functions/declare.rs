@@ -70,7 +70,7 @@ pub type ErrorOf<F> = CallError<<F as FunctionDef>::Error>;
 /// | `require_ticket: V` | Callers and handlers need a ticket. |
 /// | `caller require_ticket: V` | Only callers need a ticket. |
 /// | `handler require_ticket: V` | Only handlers need a ticket. |
-/// | `caller require: PREDICATE` | Callers use only [matching](CallerBuilder::require) handlers. |
+/// | `handler require: PREDICATE` | Handlers must [match](CallerBuilder::require) the predicate. |
 /// | `timeout: DURATION` | Sets the [timeout](CallerBuilder::with_timeout) of a call. |
 /// | `max_concurrent: N` | Limits [running calls](HandlerBuilder::with_max_concurrent). |
 ///
@@ -140,8 +140,8 @@ macro_rules! function {
     (@option handler $builder:ident, caller require_ticket: $value:expr) => { $builder.require_ticket($value) };
     (@option handler $builder:ident, handler require_ticket: $value:expr) => { $builder };
     (@option $side:ident $builder:ident, idempotent) => { $builder };
-    (@option caller $builder:ident, caller require: $value:expr) => { $builder.require($value) };
-    (@option handler $builder:ident, caller require: $value:expr) => { $builder };
+    (@option caller $builder:ident, handler require: $value:expr) => { $builder.require($value) };
+    (@option handler $builder:ident, handler require: $value:expr) => { $builder };
     (@option caller $builder:ident, timeout: $value:expr) => { $builder.with_timeout($value) };
     (@option handler $builder:ident, timeout: $value:expr) => { $builder };
     (@option handler $builder:ident, max_concurrent: $value:expr) => { $builder.with_max_concurrent($value) };

@@ -33,13 +33,13 @@ stream!(
     backoff: Backoff::default(),
 );
 stream!(Rejecting = u64, unique_id!("numbers"), require: |_| false);
-stream!(RejectingConsumers = u64, STREAM, producer require: |_| false);
-stream!(RejectingProducers = u64, STREAM, consumer require: |_| false);
+stream!(RejectingConsumers = u64, STREAM, consumer require: |_| false);
+stream!(RejectingProducers = u64, STREAM, producer require: |_| false);
 stream!(AcceptingNone = u64, STREAM, accept_if: |_| false);
 stream!(SubscribingToNone = u64, STREAM, subscribe_if: |_| false);
 
 function!(Work = fn(u64) -> u64, FUNCTION, max_concurrent: 2, timeout: 5 * SECOND, idempotent,);
-function!(Picky = fn(u64) -> u64, NAME, caller require: |_| false, timeout: 5 * SECOND);
+function!(Picky = fn(u64) -> u64, NAME, handler require: |_| false, timeout: 5 * SECOND);
 
 collection!(Public = Cell<u64>, STORE,);
 collection!(Private = Cell<u64>, NAME, secret: GroupKey::from_bytes([1; 32]), voters: 3,);
