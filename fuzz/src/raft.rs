@@ -199,7 +199,7 @@ fn act(group: &mut Group, script: &mut Script<'_>) {
         acts::EXECUTE_MANY => group.execute_many(node, 1 + script.below(16)),
         acts::READ => group.read(node),
         acts::GIVE_UP => group.give_up(node, script.below(8)),
-        acts::TRANSFER => group.cluster.input(node, Input::TransferLeadership),
+        acts::TRANSFER => group.cluster.input(node, Input::TransferLeadership(None)),
         acts::LEAVE => group.cluster.input(node, Input::Leave),
         acts::CREATE_OR_STOP => {
             let (creates, wait) = (script.below(2) == 0, WAITS[script.below(WAITS.len())]);

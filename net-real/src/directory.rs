@@ -81,7 +81,7 @@ impl Directory {
             match join(by).await {
                 Ok(dht) => search(&dht, &writer, &presence, &sender).await,
                 Err(error) => {
-                    tracing::warn!(%error, "nodes cannot be looked for in the public directory");
+                    tracing::warn!(%error, "DHT discovery is unavailable");
                 }
             }
         });
@@ -102,7 +102,7 @@ async fn join(by: Option<Vec<String>>) -> io::Result<AsyncDht> {
             return Ok(dht);
         }
         if !std::mem::replace(&mut has_warned, true) {
-            tracing::warn!("the public directory does not answer; this node tries again");
+            tracing::warn!("DHT is not responding; retrying");
         }
         tokio::time::sleep(RETRY).await;
     }

@@ -297,7 +297,7 @@ impl Spawner for QuicRuntime {
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         self.tokio.spawn(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
-                tracing::error!(task = name, "a task has panicked");
+                tracing::error!(task = name, "task panicked");
             }
         });
     }
@@ -305,12 +305,12 @@ impl Spawner for QuicRuntime {
     fn blocking(&self, name: &'static str, work: BlockingWork) {
         let run = move || {
             if catch_unwind(AssertUnwindSafe(|| work()())).is_err() {
-                tracing::error!(task = name, "work that blocks has panicked");
+                tracing::error!(task = name, "blocking task panicked");
             }
         };
         let spawn = |run| drop(self.tokio.spawn_blocking(run));
         if !hand_over(Box::new(run), spawn) {
-            tracing::error!(task = name, "there is no thread for work that blocks");
+            tracing::error!(task = name, "failed to start a blocking task");
         }
     }
 }

@@ -2,13 +2,10 @@
 
 use std::io;
 
-use smalti_core::discovery::Event;
 use smalti_core::network::Network;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Runs a node until Ctrl-C or SIGTERM, and then has it leave the network; a second signal ends it at once.
-///
-/// Logs by `tracing` which nodes come and go.
 ///
 /// It catches the signals from this call on, before the future is polled. Call it before you tell others that the node runs: an earlier signal ends the
 /// process, and other nodes then count it for as long as a silent peer.
@@ -36,38 +33,21 @@ pub fn run(network: &Network) -> impl Future<Output = io::Result<()>> {
         let mut signals = signals?;
         smalti_core::select! {
             () = signals.next() => (),
-            () = follow(network) => (),
+            () = stopped(network) => (),
         }
         tracing::info!("leaving the network");
         smalti_core::select! {
-            () = network.shutdown() => tracing::info!("left"),
-            () = signals.next() => tracing::warn!("signalled again: not waiting any longer"),
+            () = network.shutdown() => tracing::info!("left the network"),
+            () = signals.next() => tracing::warn!("received a second signal; exiting immediately"),
         }
         Ok(())
     }
 }
 
-/// Logs who comes and goes, as long as the node runs.
-async fn follow(network: &Network) {
+/// Waits until the node has shut down, which ends its discovery events.
+async fn stopped(network: &Network) {
     let mut events = network.discovery().events();
-    loop {
-        match events.recv().await {
-            Some(Ok(Event::PeerDiscovered(entry))) => {
-                let (id, addresses) = (entry.id(), entry.addresses());
-                tracing::info!(peer = %id.short(), %id, ?addresses, "peer joined");
-            }
-            Some(Ok(Event::PeerDeparted(peer))) => {
-                tracing::info!(peer = %peer.short(), "peer left");
-            }
-            Some(Ok(Event::DuplicateIdentity { addresses, .. })) => tracing::error!(
-                ?addresses,
-                "another running node has the same secret key: stop one of the two"
-            ),
-            Some(Ok(_)) => {}
-            None => return,
-            Some(Err(lagged)) => tracing::warn!("{lagged}"),
-        }
-    }
+    while events.recv().await.is_some() {}
 }
 
 /// Ctrl-C and SIGTERM.

@@ -66,6 +66,9 @@ pub enum Mutant {
     ReadyBeforeVoting,
     LastCopyDeleted,
     LeaversNotReplaced,
+    PreferenceNotAnnounced,
+    TransferIgnoresPreference,
+    CommandRetriedInLaterTerm,
     SilentLeaderNotMissed,
     RecoveryUnconfirmed,
     CreationUnconfirmed,
@@ -283,6 +286,18 @@ impl Mutant {
         (
             Self::LeaversNotReplaced,
             "a voter that leaves is replaced first, where a learner has caught up",
+        ),
+        (
+            Self::PreferenceNotAnnounced,
+            "a member announces each change of its leadership preference",
+        ),
+        (
+            Self::TransferIgnoresPreference,
+            "a transfer without a target selects one of the most preferred voters",
+        ),
+        (
+            Self::CommandRetriedInLaterTerm,
+            "a command that is bound to a term is never submitted in another term",
         ),
         (
             Self::SilentLeaderNotMissed,

@@ -18,7 +18,7 @@ use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::groups::{
     Backup, BackupError, GroupCredentials, Groups, Keyring, NotABackup, Operation, OperationRefused,
 };
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
 /// The label of the TLS exporter that binds the proofs to their connection.
@@ -187,13 +187,13 @@ async fn obey(
         }
         (answer, _) => answer,
     };
-    let (operator, short) = (peer.short(), group.short());
+    let (tasks, operator, name) = (groups.tasks(), peer.short(), groups.name_of(group));
     match &answer {
         // These are a normal part of every `smalti group` command.
         Ok(_) | Err(OperationRefused::ReadOnly) if command == Command::Verify => {}
-        Ok(_) => tracing::warn!(%operator, group = %short, ?command, "admin command accepted"),
+        Ok(_) => tracing::info!(%operator, group = %name, ?command, "admin command accepted"),
         Err(why) => {
-            tracing::warn!(%operator, group = %short, ?command, %why, "admin command refused");
+            warn_limited!(tasks, %operator, group = %name, ?command, %why, "admin command refused");
         }
     }
     let is_accepted = answer.is_ok();
@@ -213,7 +213,14 @@ async fn obey(
             let received = recv_parts(groups.tasks(), link, &mut |_| {}).await;
             // The operator controls how long the upload takes, and its ticket may have expired.
             if let Err(why) = authorized().await {
-                tracing::warn!(%operator, group = %short, ?command, %why, "admin command refused");
+                warn_limited!(
+                    tasks,
+                    %operator,
+                    group = %name,
+                    ?command,
+                    %why,
+                    "admin command refused"
+                );
                 return link.send(&Message::Answer(Err(why))).await;
             }
             let end = match received {
@@ -226,7 +233,7 @@ async fn obey(
                 Err(error) => Err(BackupError::Unreadable(error.to_string())),
             };
             if let Err(error) = &end {
-                tracing::warn!(group = %short, %error, "a backup was not put back");
+                tracing::warn!(group = %name, %error, "failed to restore a backup");
             }
             link.send(&Message::End(end)).await
         }

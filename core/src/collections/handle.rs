@@ -21,7 +21,7 @@ use super::when::When;
 use crate::collections::kinds::{Batch, Results, Ticket};
 use crate::groups::{
     CommandError, DeleteError, Discarded, Executed, Generation, GroupEvent, GroupStatus,
-    OperationRefused, QueryError, Snapshot as _,
+    LeadershipPreference, OperationRefused, QueryError, Snapshot as _, TransferError,
 };
 use crate::task::events::Events;
 
@@ -242,26 +242,64 @@ impl<C: Collection> Writer<C> {
     /// [conflict](GroupStatus::conflict) when they meet. Call this method only if the missing
     /// writers will not return.
     ///
-    /// Returns at once; [`When::generation_changed`] tells when it has happened, on every node. Nothing comes of it while the
-    /// collection has its quorum. [`CollectionConfig::with_recover_after`](super::CollectionConfig::with_recover_after) does the
-    /// same by time.
+    /// The method returns once the request is accepted, and [`When::generation_changed`] completes
+    /// on every node after the recovery.
+    /// [`CollectionConfig::with_recover_after`](super::CollectionConfig::with_recover_after) forces
+    /// a recovery after a timeout instead.
     ///
+    /// # Errors
+    /// Fails without effect if the collection has a leader, is still forming, or has stopped on
+    /// this node.
+    ///
+    /// # Examples
     /// ```
-    /// use smalti_core::collections::{Map, Stopped, Writer};
+    /// # use smalti_core as smalti;
+    /// use smalti::collections::{Map, Writer};
+    /// use smalti::groups::OperationRefused;
+    /// use smalti::id::PeerId;
     ///
-    /// async fn on_demand(
-    ///     prices: &Writer<Map<String, u64>>,
-    ///     are_gone: impl Fn(&[smalti_core::id::PeerId]) -> bool,
-    /// ) -> Result<(), Stopped> {
-    ///     prices.when().quorum_lost().await?;
-    ///     if prices.missing_writers().is_some_and(|missing| are_gone(&missing)) {
-    ///         prices.recover();
+    /// fn force(prices: &Writer<Map<u64, u64>>, lost: &[PeerId]) -> Result<(), OperationRefused> {
+    ///     match prices.missing_writers() {
+    ///         Some(missing) if missing.iter().all(|it| lost.contains(it)) => prices.recover(),
+    ///         _ => Ok(()),
     ///     }
-    ///     Ok(())
     /// }
     /// ```
-    pub fn recover(&self) {
-        self.opened().recover();
+    pub fn recover(&self) -> Result<(), OperationRefused> {
+        self.opened().recover()
+    }
+
+    /// Changes how willing this node is to lead the collection's group.
+    ///
+    /// See [`Group::set_leadership_preference`](crate::Group::set_leadership_preference) for the
+    /// details and an example.
+    ///
+    /// # Errors
+    /// Fails without effect if the collection has stopped on this node.
+    pub fn set_leadership_preference(
+        &self,
+        preference: LeadershipPreference,
+    ) -> Result<(), OperationRefused> {
+        self.opened().set_leadership_preference(preference)
+    }
+
+    /// Transfers leadership of the collection's group to `target`, or to the most preferred voter,
+    /// and returns the new leader.
+    ///
+    /// See [`Group::transfer_leadership`](crate::Group::transfer_leadership) for the details and an
+    /// example.
+    ///
+    /// # Errors
+    /// Fails if this node is not the leader, if the target cannot lead, or if the target is not
+    /// elected in time. In the last case, the leader may still change.
+    ///
+    /// # Cancel safety
+    /// The transfer continues if the future is dropped.
+    pub async fn transfer_leadership(
+        &self,
+        target: Option<PeerId>,
+    ) -> Result<PeerId, TransferError> {
+        self.opened().transfer_leadership(target).await
     }
 
     /// Resolves a [conflict](GroupStatus::conflict) between two generations of a durable collection

@@ -126,9 +126,9 @@ impl StateMachine for Member {
         let outcome = machine.apply(context.index, &command);
         self.is_hidden = Cell::new(machine.is_hidden());
         if matches!(outcome, Outcome::Unordered) {
-            tracing::warn!(
+            tracing::debug!(
                 index = context.index.0,
-                "a write was refused: its keys or priorities panic when they are compared with those of the collection"
+                "write rejected: comparing its keys or priorities panicked"
             );
         }
         outcome

@@ -6,14 +6,14 @@
 
 use std::sync::Arc;
 
-use smalti_base::id::StoreId;
+use smalti_base::id::{PeerId, StoreId};
 use smalti_base::wire::DecodeError;
 use smalti_collections::{
     Collection, Machine, Operations, Outcome, Reply, Request, SchemaConflict, Schemas, Types,
     Unwritable,
 };
 use smalti_consensus::keys::GroupKey;
-use smalti_consensus::{LeadershipPreference, Version};
+use smalti_consensus::{LeadershipPreference, TransferError, Version};
 use tokio_util::sync::DropGuard;
 
 use super::changes::Follower;
@@ -222,7 +222,10 @@ impl Opened {
             None => {}
             Some(Unwritable::Unordered) => {
                 let id = self.id;
-                tracing::warn!(%id, "a write was not sent: a key or priority panics when it is compared with itself, or is not equal to it");
+                tracing::debug!(
+                    %id,
+                    "write rejected: a key or priority does not compare equal to itself"
+                );
                 return Err(WriteError::Unordered);
             }
             Some(Unwritable::Unencodable(error)) => {
@@ -306,7 +309,7 @@ impl Opened {
         let read = replies.iter().map(|reply| reply.read(&self.types, schemas));
         read.collect::<Result<_, _>>().map_err(|error| {
             let id = self.id;
-            tracing::warn!(%id, %error, "a write was applied, and this node cannot read what it gave");
+            tracing::debug!(%id, %error, "failed to decode the result of an applied write");
             CommandError::Undecodable(DecodeError::Malformed(postcard::Error::SerdeDeCustom)).into()
         })
     }
@@ -353,8 +356,24 @@ impl Opened {
     }
 
     /// See [`Writer::recover`](super::Writer::recover).
-    pub(super) fn recover(&self) {
-        self.group.recover();
+    pub(super) fn recover(&self) -> Result<(), OperationRefused> {
+        self.group.recover()
+    }
+
+    /// See [`Writer::set_leadership_preference`](super::Writer::set_leadership_preference).
+    pub(super) fn set_leadership_preference(
+        &self,
+        preference: LeadershipPreference,
+    ) -> Result<(), OperationRefused> {
+        self.group.set_leadership_preference(preference)
+    }
+
+    /// See [`Writer::transfer_leadership`](super::Writer::transfer_leadership).
+    pub(super) fn transfer_leadership(
+        &self,
+        target: Option<PeerId>,
+    ) -> BoxFuture<'_, Result<PeerId, TransferError>> {
+        Box::pin(self.group.transfer_leadership(target))
     }
 
     /// See [`Writer::resolve`](super::Writer::resolve).

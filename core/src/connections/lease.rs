@@ -11,7 +11,7 @@ use smalti_base::wire::CloseCode;
 use super::LinkError;
 use super::handshake::Greeted;
 use crate::runtime::Connection;
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
 /// How long an unused connection is kept, in case that it is needed again.
@@ -31,6 +31,7 @@ pub(crate) struct Admitted {
     retired: AtomicBool,
     /// How often peers have broken a protocol, over all connections of the node.
     violations: Arc<AtomicU64>,
+    tasks: Tasks,
 }
 
 impl Admitted {
@@ -38,6 +39,7 @@ impl Admitted {
         connection: Arc<dyn Connection>,
         greeted: Greeted,
         violations: Arc<AtomicU64>,
+        tasks: Tasks,
     ) -> Arc<Self> {
         let uses = watch::Sender::new(0);
         Arc::new(Self {
@@ -46,6 +48,7 @@ impl Admitted {
             uses,
             retired: AtomicBool::new(false),
             violations,
+            tasks,
         })
     }
 
@@ -120,11 +123,12 @@ impl Lease {
     pub(crate) fn report_violation(&self, error: &LinkError) {
         let connection = self.connection();
         self.0.violations.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!(
+        warn_limited!(
+            self.0.tasks,
             peer = %connection.peer().short(),
             protocol = %connection.protocol(),
             %error,
-            "closing the connection of a peer that breaks the protocol"
+            "protocol violation; closing the connection"
         );
         connection.close(error.close_code(), &error.to_string());
     }

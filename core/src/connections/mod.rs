@@ -315,12 +315,11 @@ impl Connections {
                     },
                 };
                 if let Some(reason) = refusal {
-                    let now = this.tasks().runtime().now();
                     this.0
                         .protocols
                         .limits
                         .refusals
-                        .record(now, reason, address);
+                        .record(this.tasks(), reason, address);
                 }
             });
         }
@@ -337,8 +336,8 @@ impl Connections {
         match result {
             Ok(greeted) => {
                 self.0.addresses.observe(peer, connection.remote_address());
-                let violations = self.0.violations.clone();
-                self.put_to_use(&Admitted::new(connection, greeted, violations));
+                let (violations, tasks) = (self.0.violations.clone(), self.tasks().clone());
+                self.put_to_use(&Admitted::new(connection, greeted, violations, tasks));
                 Ok(())
             }
             Err(error) => {

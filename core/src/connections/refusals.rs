@@ -5,13 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::HelloError;
 
 use super::LinkError;
-
-/// The minimum time between two warnings. A stranger must not be able to fill the log.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+use crate::task::{Tasks, warn_limited};
 
 /// The reason why a node has refused a connection or a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,34 +73,19 @@ impl RefusalReason {
 
 /// The refusals since the start of the node.
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<State>);
-
-#[derive(Default)]
-struct State {
-    counts: BTreeMap<RefusalReason, u64>,
-    warned_at: Option<Instant>,
-}
+pub(super) struct Refusals(Mutex<BTreeMap<RefusalReason, u64>>);
 
 impl Refusals {
-    /// Counts a refusal, and logs it unless another one was logged recently.
-    pub(super) fn record(&self, now: Instant, reason: RefusalReason, address: SocketAddr) {
-        let mut state = self.0.lock().ignore_poison();
-        *state.counts.entry(reason).or_default() += 1;
-        if state
-            .warned_at
-            .is_none_or(|at| now.since(at) >= WARNING_INTERVAL)
-        {
-            state.warned_at = Some(now);
-            let (reason, total) = (reason.as_str(), state.counts.values().sum::<u64>());
-            drop(state);
-            tracing::warn!(%address, reason, total, "refused a peer");
-        }
+    /// Counts and logs a refusal.
+    pub(super) fn record(&self, tasks: &Tasks, reason: RefusalReason, address: SocketAddr) {
+        *self.0.lock().ignore_poison().entry(reason).or_default() += 1;
+        warn_limited!(tasks, %address, reason = reason.as_str(), "refused a peer");
     }
 
     /// Returns the count for every reason, including those that have not occurred.
     pub(super) fn counts(&self) -> BTreeMap<RefusalReason, u64> {
-        let state = self.0.lock().ignore_poison();
-        let count = |reason| (reason, state.counts.get(&reason).copied().unwrap_or(0));
+        let counts = self.0.lock().ignore_poison();
+        let count = |reason| (reason, counts.get(&reason).copied().unwrap_or(0));
         RefusalReason::ALL.map(count).into()
     }
 }

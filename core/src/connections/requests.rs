@@ -77,8 +77,7 @@ impl<P: Protocol> Listener<P> {
             let handler = handler.clone();
             tasks.spawn(name, async move {
                 if let Err(reason) = handle(&timers, link, permit, handler).await {
-                    let now = timers.runtime().now();
-                    refusals.record(now, reason, connection.remote_address());
+                    refusals.record(&timers, reason, connection.remote_address());
                 }
             });
         }

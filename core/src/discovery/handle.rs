@@ -367,7 +367,7 @@ impl Discovery {
             match self.change(LocalChange::SetAddresses(endpoint.addresses())) {
                 Ok(()) => {}
                 Err(Error::ShuttingDown) => return,
-                Err(error) => tracing::warn!(%error, "new addresses cannot be announced"),
+                Err(error) => tracing::warn!(%error, "failed to announce new addresses"),
             }
         }
     }

@@ -332,10 +332,17 @@ impl Worker {
         match &event {
             machine::Event::PeerDiscovered(entry) | machine::Event::PeerUpdated(entry) => {
                 self.receiving.runtime().record_name(entry);
+                if matches!(event, machine::Event::PeerDiscovered(_)) {
+                    let (peer, addresses) = (entry.id().short(), entry.addresses());
+                    tracing::info!(%peer, ?addresses, "peer joined");
+                }
                 addresses.name(*entry.id(), entry.addresses());
                 addresses.seen_at(*entry.id(), Reachable::of(entry).seen);
             }
-            machine::Event::PeerDeparted(peer) => addresses.forget(*peer),
+            machine::Event::PeerDeparted(peer) => {
+                tracing::info!(peer = %peer.short(), "peer left");
+                addresses.forget(*peer);
+            }
             machine::Event::ClockBehind { peers, at_least } => {
                 let now = self.receiving.runtime().now();
                 let mut clock = self.clock.lock().ignore_poison();
@@ -344,14 +351,13 @@ impl Worker {
                 tracing::warn!(
                     peers,
                     ?at_least,
-                    "most peers date their entries in the future: \
-                     set this node's clock right, which seems to be behind"
+                    "local clock is behind most peers; correct the clock"
                 );
             }
             machine::Event::DuplicateIdentity { addresses, .. } => {
-                tracing::warn!(
+                tracing::error!(
                     ?addresses,
-                    "another running node has this node's key: stop one of them"
+                    "another running node has the same secret key; stop one of the two"
                 );
             }
             // The tickets worker logs `TicketRejected`.

@@ -103,7 +103,7 @@ impl Said {
                 payload: Some(payload),
             },
             Err(error) => {
-                tracing::error!(%error, "a reply is not sent");
+                tracing::error!(%error, "failed to encode a reply");
                 Self::NO_REPLY
             }
         }

@@ -15,7 +15,7 @@ use tokio_util::sync::PollSemaphore;
 use super::caller::{Caller, CallerBuilder};
 use super::error::{CallError, Unsendable, payload};
 use crate::runtime::BoxFuture;
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
 
 /// Jobs that are handed out at a time, unless another number is given.
 const IN_FLIGHT: usize = 256;
@@ -147,11 +147,12 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
 
 impl<Q: Datum, R: Datum, E: Datum + fmt::Display> DispatcherBuilder<Q, R, E> {
     fn new(caller: CallerBuilder<Q, R, E>) -> Self {
+        let tasks = caller.tasks();
         Self {
             caller,
             in_flight: IN_FLIGHT,
             done: Arc::new(drop),
-            undone: Arc::new(|_, error| tracing::warn!(%error, "a job is not done")),
+            undone: Arc::new(move |_, error| warn_limited!(tasks, %error, "job failed")),
         }
     }
 

@@ -1,5 +1,7 @@
 //! Lists a group in the node's catalog entry.
 
+use std::sync::Arc;
+
 use smalti_base::id::GroupId;
 use smalti_consensus::Generation;
 use smalti_discovery::{GroupInfo, LocalChange};
@@ -10,13 +12,18 @@ use crate::discovery::{Discovery, Error};
 pub(super) struct Announcement {
     discovery: Discovery,
     group: GroupId,
+    name: Arc<str>,
 }
 
 impl Announcement {
     /// Lists `group` without a generation.
-    pub(super) fn new(discovery: Discovery, group: GroupId) -> Result<Self, Error> {
+    pub(super) fn new(discovery: Discovery, group: GroupId, name: Arc<str>) -> Result<Self, Error> {
         discovery.change(LocalChange::SetGroup(group, GroupInfo { generation: None }))?;
-        Ok(Self { discovery, group })
+        Ok(Self {
+            discovery,
+            group,
+            name,
+        })
     }
 
     /// Sets the generation whose log this node holds.
@@ -26,7 +33,7 @@ impl Announcement {
         match self.discovery.change(change) {
             Ok(()) | Err(Error::ShuttingDown) => {}
             Err(error) => {
-                tracing::warn!(group = %self.group.short(), %error, "failed to announce group");
+                tracing::warn!(group = %self.name, %error, "failed to announce group");
             }
         }
     }

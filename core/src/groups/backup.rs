@@ -150,7 +150,7 @@ pub enum NotABackup {
     #[error("it is no backup, or one of a later version of Smalti")]
     Other,
     /// They were one, and some are missing or others.
-    #[error("it is damaged, or its end is missing: take another copy")]
+    #[error("it is damaged or truncated; use another backup")]
     Damaged,
     /// They are more than a node takes from another.
     #[error("it is longer than 4 GiB: take and restore it by Groups::backup in a program")]
@@ -298,6 +298,7 @@ impl Groups {
     ) -> Result<oneshot::Receiver<Outcomes>, BackupError> {
         let (reply, outcomes) = oneshot::channel();
         let event = Event::Execute {
+            term: None,
             commands: step.command(),
             // It takes nothing from what the application's commands may count for: few are under way.
             cost: 0,

@@ -277,7 +277,7 @@ impl<S: Snapshot> FrozenState for State<S> {
             digested.note((*after, digest(&state)));
         }
         if let Err(error) = S::from_chunks(&state) {
-            tracing::error!(%error, "the state of a group cannot be read back from its snapshot, so its log is kept and grows");
+            tracing::error!(%error, "failed to decode a new snapshot; the log cannot be compacted");
             return None;
         }
         let mut chunks = vec![self.commands.clone()];

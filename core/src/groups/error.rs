@@ -151,6 +151,9 @@ pub enum CommandError<C> {
     Busy(C),
     /// This node may only read: it knows the group's write verifier, and not the key. Not sent.
     ReadOnly(C),
+    /// The command was [bound to a term](super::Group::execute_in_term) that this node does not
+    /// lead, or that ended before the command was replicated. Never applied.
+    NotLeader(C),
     /// This node's generation is sealed until an operator [resolves](super::Group::resolve) a
     /// conflict. Not sent.
     Conflict {
@@ -200,6 +203,7 @@ impl<C> CommandError<C> {
             | Self::TooLong { command, .. }
             | Self::Busy(command)
             | Self::ReadOnly(command)
+            | Self::NotLeader(command)
             | Self::Conflict { command, .. }
             | Self::TimedOut(command)
             | Self::Discarded { command, .. }
@@ -244,6 +248,7 @@ impl<C> CommandError<C> {
                 len,
             },
             Self::Busy(command) => CommandError::Busy(change(command)),
+            Self::NotLeader(command) => CommandError::NotLeader(change(command)),
             Self::ReadOnly(command) => CommandError::ReadOnly(change(command)),
             Self::Conflict { command, conflict } => CommandError::Conflict {
                 command: change(command),
@@ -289,6 +294,9 @@ impl<C> fmt::Display for CommandError<C> {
             Self::Busy(_) => f.write_str(
                 "too many commands wait for the group already; wait for some of them to end",
             ),
+            Self::NotLeader(_) => {
+                f.write_str("the command was not applied: this node is not the leader of its term")
+            }
             Self::ReadOnly(_) => f.write_str(
                 "this node may only read: join the group with its write key to execute commands",
             ),
@@ -327,6 +335,7 @@ impl<C> fmt::Debug for CommandError<C> {
             Self::Unreadable { .. } => "Unreadable",
             Self::TooLong { .. } => "TooLong",
             Self::Busy(_) => "Busy",
+            Self::NotLeader(_) => "NotLeader",
             Self::ReadOnly(_) => "ReadOnly",
             Self::Discarded { .. } => "Discarded",
             Self::Conflict { .. } => "Conflict",

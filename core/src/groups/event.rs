@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smalti_base::id::{GroupId, PeerId};
+use smalti_base::id::PeerId;
 use smalti_consensus as consensus;
 use smalti_consensus::bonds::Refusal;
 use smalti_consensus::{Difference, Generation, Index, Position, RestoreError, Version};
@@ -70,53 +70,25 @@ pub enum GroupEvent {
 }
 
 impl GroupEvent {
-    /// What the node is told of an event of the machine of `group`; nothing where the status shows it.
-    pub(super) fn of(group: GroupId, event: consensus::Event) -> Option<Self> {
-        let group = group.short();
+    /// Converts an event of the consensus state machine, unless the application sees it elsewhere.
+    pub(super) fn of(event: consensus::Event) -> Option<Self> {
         Some(match event {
             consensus::Event::Joined(generation) => Self::Joined(generation),
             consensus::Event::LeftGeneration(generation) => Self::LeftGeneration(generation),
             consensus::Event::Leader(_, leader) => Self::Leader(leader.map(|leader| leader.peer)),
             consensus::Event::Restored(index) => Self::Restored(index),
             consensus::Event::Voting(votes) => Self::Voting(votes),
-            consensus::Event::Discarded(discarded) => {
-                tracing::warn!(
-                    %group,
-                    discarded = %discarded.version.generation,
-                    into = %discarded.into,
-                    commands = discarded.commands,
-                    "a generation of a group was discarded for another: two generations have met, or all writers are there"
-                );
-                Self::Discarded(Arc::new((*discarded).into()))
-            }
-            consensus::Event::Stalled(stalled) => {
-                let missing: Vec<PeerId> = stalled.missing.iter().map(|it| it.peer).collect();
-                tracing::warn!(%group, unreachable = ?missing, "quorum lost");
-                Self::Stalled {
-                    generation: stalled.generation,
-                    missing,
-                }
-            }
-            consensus::Event::Recovered(recovered) => {
-                tracing::warn!(
-                    %group,
-                    parent = %recovered.parent.generation,
-                    generation = %recovered.generation,
-                    proved = recovered.is_proved,
-                    "a group has lost too many of its voters, and goes on from what was left"
-                );
-                Self::Recovered(Arc::new((*recovered).into()))
-            }
-            consensus::Event::LeaveRefused(_) => return None,
-            consensus::Event::Differs(peer, difference) => {
-                tracing::error!(%group, peer = %peer.short(), %difference, "member has incompatible options");
-                Self::Differs(peer, difference)
-            }
-            consensus::Event::Diverged(peer, index) => {
-                tracing::error!(%group, peer = %peer.short(), %index, "state differs from that of another member");
-                Self::Diverged(peer, index)
-            }
-            consensus::Event::Committed(_) => return None,
+            consensus::Event::Discarded(it) => Self::Discarded(Arc::new((*it).into())),
+            consensus::Event::Stalled(stalled) => Self::Stalled {
+                generation: stalled.generation,
+                missing: stalled.missing.iter().map(|it| it.peer).collect(),
+            },
+            consensus::Event::Recovered(it) => Self::Recovered(Arc::new((*it).into())),
+            consensus::Event::Differs(peer, difference) => Self::Differs(peer, difference),
+            consensus::Event::Diverged(peer, index) => Self::Diverged(peer, index),
+            consensus::Event::Committed(_)
+            | consensus::Event::LeaveRefused(_)
+            | consensus::Event::TransferEnded(_) => return None,
         })
     }
 }

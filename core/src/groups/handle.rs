@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::schema::Schema;
-use smalti_consensus::{Config, Generation, Index, Position};
+use smalti_consensus::{
+    Config, Generation, Index, LeadershipPreference, Position, Term, TransferError,
+};
+use tokio::sync::oneshot;
 use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 
@@ -191,6 +194,50 @@ impl<M: StateMachine> Group<M> {
         executed.instrument(span).await
     }
 
+    /// Executes a command only if this node is the leader of `term`.
+    ///
+    /// [`execute`](Self::execute) retries a command at the next leader, so a deposed leader's
+    /// command can be applied after commands of its successor. This method never forwards the
+    /// command and never retries it in another term. If the command is applied, its
+    /// [`ApplyContext::term`](super::ApplyContext::term) is `term`, and it precedes all commands of
+    /// later terms. Read the term from [`status`](Self::status) before you compute the command.
+    ///
+    /// # Errors
+    /// [`CommandError::NotLeader`] if this node does not lead `term`, or if the term ended and the
+    /// command did not survive. The command is never applied in that case. A deposed leader learns
+    /// the outcome from the next leader, and returns [`CommandError::Unknown`] if it reaches none
+    /// within twice the command timeout. The other errors are those of `execute`.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the command may still be applied, but only in `term`.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// use smalti::groups::{CommandError, Group, StateMachine};
+    ///
+    /// async fn sequence<M: StateMachine>(
+    ///     group: &Group<M>,
+    ///     mut next_block: impl FnMut() -> M::Command,
+    /// ) -> CommandError<M::Command> {
+    ///     let term = group.status().term;
+    ///     loop {
+    ///         if let Err(error) = group.execute_in_term(term, next_block()).await {
+    ///             return error;
+    ///         }
+    ///     }
+    /// }
+    /// ```
+    pub async fn execute_in_term(
+        &self,
+        term: Term,
+        command: M::Command,
+    ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
+        let span = tracing::debug_span!("execute", group = %self.membership.name);
+        let pending = Pending::<M>::feed(&self.membership, command, Some(term));
+        async { pending.await?.await }.instrument(span).await
+    }
+
     /// Executes commands, in their order. Other commands may come between them; they share entries
     /// of the log, so this is far cheaper than one at a time.
     ///
@@ -216,7 +263,7 @@ impl<M: StateMachine> Group<M> {
     /// # Errors
     /// [`CommandError`], where the command was not sent.
     pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
-        Pending::feed(&self.membership, command).await
+        Pending::feed(&self.membership, command, None).await
     }
 
     /// Hands over commands, in their order, without waiting for their outcomes, which the future
@@ -251,11 +298,76 @@ impl<M: StateMachine> Group<M> {
         answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.membership.why_stopped())))
     }
 
-    /// Hands leadership to another voter, where this node leads and there is one that is level with
-    /// it. Done in the background: [`When::is_follower`] tells.
-    pub fn transfer_leadership(&self) {
-        // Lost only where the group has stopped: this node leads nothing then.
-        self.membership.tell(Event::TransferLeadership);
+    /// Changes how willing this node is to lead, for example after a failed health check.
+    ///
+    /// The preference replaces that of [`StateMachine::leadership_preference`] until the node joins
+    /// the group again. Other members learn it asynchronously. A leader that becomes
+    /// [reluctant](LeadershipPreference::Reluctant) continues to lead until it calls
+    /// [`transfer_leadership`](Self::transfer_leadership). A node that becomes an
+    /// [observer](LeadershipPreference::Observer) gives up its vote and its leadership as soon as
+    /// other members can take them.
+    ///
+    /// # Errors
+    /// Fails without effect if this node is read-only, or if the group has stopped on this node.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// use smalti::groups::{Group, LeadershipPreference, OperationRefused};
+    ///
+    /// fn report_health(group: &Group, is_healthy: bool) -> Result<(), OperationRefused> {
+    ///     group.set_leadership_preference(match is_healthy {
+    ///         true => LeadershipPreference::Normal,
+    ///         false => LeadershipPreference::Reluctant { factor: 3 },
+    ///     })
+    /// }
+    /// ```
+    pub fn set_leadership_preference(
+        &self,
+        preference: LeadershipPreference,
+    ) -> Result<(), OperationRefused> {
+        if self.membership.creation.is_none() {
+            return Err(OperationRefused::ReadOnly);
+        }
+        let is_sent = self.membership.tell(Event::SetPreference(preference));
+        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
+    }
+
+    /// Transfers leadership from this node to another voter, and returns the new leader.
+    ///
+    /// If `target` is `None`, the leader selects the reachable voter with the best
+    /// [preference](Self::set_leadership_preference), even if its own preference is better. A named
+    /// target may be reluctant. Commands wait during the transfer, which usually takes two round
+    /// trips and at most two [election timeouts](Config::election_timeout).
+    ///
+    /// # Errors
+    /// Fails without effect if this node is not the leader, if the target cannot lead, or if a
+    /// transfer to another target is in progress. After [`TransferError::TimedOut`],
+    /// [`TransferError::OtherElected`] or [`TransferError::Stopped`], the leader may have changed.
+    ///
+    /// # Cancel safety
+    /// The transfer continues if the future is dropped. Another call with the same target waits for
+    /// the same transfer.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// async fn step_down(group: &smalti::Group) {
+    ///     match group.transfer_leadership(None).await {
+    ///         Ok(leader) => println!("{} leads now", leader.short()),
+    ///         Err(error) => eprintln!("{error}"),
+    ///     }
+    /// }
+    /// ```
+    pub async fn transfer_leadership(
+        &self,
+        target: Option<PeerId>,
+    ) -> Result<PeerId, TransferError> {
+        let (reply, result) = oneshot::channel();
+        // The sender is dropped if the group has stopped.
+        self.membership
+            .tell(Event::TransferLeadership(target, reply));
+        result.await.unwrap_or(Err(TransferError::Stopped))
     }
 
     /// Has a group that [has lost its quorum](GroupEvent::Stalled) go on from what is left, without proof
@@ -264,12 +376,18 @@ impl<M: StateMachine> Group<M> {
     /// together a majority there are two generations. The recovered one has the higher epoch, so it
     /// wins the [conflict](GroupStatus::conflict) if both have new writes when they meet.
     ///
-    /// Returns at once; [`GroupEvent::Recovered`] tells. Nothing comes of it where the group goes
-    /// on by itself, nor on a node that [may only read](super::GroupBuilder::with_write_verifier),
-    /// whose log counts for nothing.
-    pub fn recover(&self) {
-        // Lost only where the worker has ended.
-        self.membership.tell(Event::Recover);
+    /// The method returns once the request is accepted, and [`GroupEvent::Recovered`] reports the
+    /// recovery. No recovery takes place if the group elects a leader first.
+    ///
+    /// # Errors
+    /// Fails without effect if the group has a leader, if this node is
+    /// [read-only](super::GroupBuilder::with_write_verifier), or if the group is still forming or
+    /// has stopped on this node.
+    pub fn recover(&self) -> Result<(), OperationRefused> {
+        let membership = &self.membership;
+        self.status().check_recover(membership.creation.is_some())?;
+        let is_sent = membership.tell(Event::Recover);
+        is_sent.then_some(()).ok_or(OperationRefused::NotAMember)
     }
 
     /// Resolves a [conflict](GroupStatus::conflict) by keeping one of its two generations.

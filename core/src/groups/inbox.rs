@@ -8,12 +8,15 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_consensus::bonds::Refusal;
 use smalti_consensus::creation::GroupOutput;
-use smalti_consensus::{Commands, Generation, LeaveRefusal, StorageError, WriteId};
+use smalti_consensus::{
+    Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Term, WriteId,
+};
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::Outcomes;
 use super::query::{Consistency, Query};
 use super::switchboard::Inbox;
+use super::transfers::TransferReply;
 use crate::task::tasks::Running;
 
 /// Bytes of messages that wait for a worker. Beyond it messages are dropped, which consensus bears.
@@ -44,6 +47,8 @@ pub(super) enum Event {
     Creation(GroupOutput),
     Execute {
         commands: Commands,
+        /// The only term in which the commands may be applied.
+        term: Option<Term>,
         /// What they count for in the budget.
         cost: usize,
         reply: oneshot::Sender<Outcomes>,
@@ -53,7 +58,8 @@ pub(super) enum Event {
         query: Query,
         consistency: Consistency,
     },
-    TransferLeadership,
+    TransferLeadership(Option<PeerId>, TransferReply),
+    SetPreference(LeadershipPreference),
     /// A voter that is gone for good is to be removed.
     Remove(PeerId),
     /// A group that has lost its quorum is to go on from what is left.
@@ -158,7 +164,10 @@ impl Inbox for Mailbox {
                 payload,
             });
         } else {
-            tracing::debug!(peer = %peer.short(), "a message is dropped: the group does not keep up");
+            tracing::debug!(
+                peer = %peer.short(),
+                "a message is dropped: the group does not keep up"
+            );
         }
     }
 }

@@ -96,7 +96,8 @@ impl Joining {
         let disk = node.skipped.disk().await;
 
         // There must be no `await` below, because only the worker leaves the switchboard.
-        let announcement = Announcement::new(node.discovery.clone(), group)?;
+        let announcement =
+            Announcement::new(node.discovery.clone(), group, registration.name.clone())?;
         let (key, switchboard) = (self.key.clone(), node.switchboard.clone());
         switchboard.join(group, key, access.clone(), gate.clone(), mailbox);
 
@@ -110,6 +111,7 @@ impl Joining {
             switchboard,
             gate,
             creation: node.creation.clone(),
+            name: registration.name.clone(),
             store,
             backups: Backups::new(registration.name.clone(), disk),
             status: registration.status.clone(),
@@ -282,6 +284,7 @@ impl Joining {
     /// Spawns the task that runs the group and cleans up after it.
     fn spawn_worker(self, parts: Parts, access: WriteAccess, entered: Entered) {
         let (group, switchboard) = (parts.group, parts.switchboard.clone());
+        let name = parts.name.clone();
         let (key, worker) = (self.key, Worker::new(parts));
         self.groups.0.tasks.spawn("group", async move {
             let Ended {
@@ -291,7 +294,11 @@ impl Joining {
             if let Some(store) = to_forget
                 && let Err(error) = store.forget().await
             {
-                tracing::error!(group = %group.short(), %error, "failed to delete the stored state of a group");
+                tracing::error!(
+                    group = %name,
+                    %error,
+                    "failed to delete the stored state of a group"
+                );
                 // The node could restart as the same member, so it must not claim to have departed.
                 former = None;
             }

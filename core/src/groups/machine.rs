@@ -140,7 +140,9 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     fn validate(&self) {}
 
-    /// How eagerly this member leads. Default: like any other.
+    /// Returns this member's initial leadership preference. It is read once, when the node joins.
+    /// Use [`Group::set_leadership_preference`](super::Group::set_leadership_preference) to change
+    /// it later. The default is [`LeadershipPreference::Normal`].
     fn leadership_preference(&self) -> LeadershipPreference {
         LeadershipPreference::Normal
     }
@@ -191,7 +193,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T
         let written = wire::encode_into(&Bytes::from(schema), &mut encoded)
             .and_then(|()| schema::encode_into(&self.0, &mut encoded));
         if let Err(error) = written {
-            tracing::error!(%error, "the state of a group has no encoding");
+            tracing::error!(%error, "failed to encode the state of a group");
             return Vec::new();
         }
         let encoded = encoded.freeze();

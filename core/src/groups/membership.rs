@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
-use smalti_consensus::{Commands, Config, LeaveRefusal, StorageClass};
+use smalti_consensus::{Commands, Config, LeaveRefusal, StorageClass, Term};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -107,20 +107,27 @@ impl Membership {
     pub(super) async fn send(
         &self,
         commands: Commands,
+        term: Option<Term>,
         cost: usize,
     ) -> Option<oneshot::Receiver<Outcomes>> {
         let permits = u32::try_from(cost).unwrap_or(u32::MAX);
         // Given back by the worker when the request is answered.
         self.budget.acquire_many(permits).await.ok()?.forget();
-        self.hand_over(commands, cost)
+        self.hand_over(commands, term, cost)
     }
 
     /// The part of [`send`](Self::send) that waits for nothing. It stands alone so that it is
     /// compiled once: an `async fn` is compiled in each program that awaits it.
-    fn hand_over(&self, commands: Commands, cost: usize) -> Option<oneshot::Receiver<Outcomes>> {
+    fn hand_over(
+        &self,
+        commands: Commands,
+        term: Option<Term>,
+        cost: usize,
+    ) -> Option<oneshot::Receiver<Outcomes>> {
         let (reply, answer) = oneshot::channel();
         let event = Event::Execute {
             commands,
+            term,
             cost,
             reply,
             sent: self.tasks.runtime().now(),

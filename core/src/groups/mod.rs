@@ -15,6 +15,8 @@
 // | `bytewise`, `erased` | how consensus runs that, whatever its type is |
 // | `membership` | what all handles of one group share with its worker |
 // | `worker`, `inbox`, `calls` | the task that runs one group's consensus |
+// | `transfers` | the callers that wait for a leadership transfer |
+// | `log` | the log lines for operators |
 // | `error` | what can go wrong with a group, a command or a query |
 // | `backup` | the state of a group outside the group, and how it comes back |
 // | `authorization` | the credentials that admin commands require |
@@ -43,6 +45,7 @@ mod health;
 mod inbox;
 mod join;
 mod links;
+mod log;
 mod machine;
 mod membership;
 pub(crate) mod metrics;
@@ -55,6 +58,7 @@ mod skipped;
 mod switchboard;
 #[cfg(test)]
 mod tests;
+mod transfers;
 mod view;
 mod waiting;
 mod worker;
@@ -85,7 +89,7 @@ pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVeri
 pub use smalti_consensus::{
     ApplyContext, Config as ConsensusConfig, ConfigError, Conflict, Difference, Generation, Index,
     LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, Term,
-    Version,
+    TransferError, Version,
 };
 pub use view::{Bond, Bonds, Committed, Condition, GroupStatus, IndexRange, LeaderCondition, When};
 

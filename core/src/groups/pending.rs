@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::wire;
 use smalti_consensus::{
-    COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Version,
+    COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Term, Version,
 };
 use tokio::sync::oneshot;
 
@@ -118,6 +118,7 @@ fn error(group: &Membership, outcome: Outcome) -> CommandError<()> {
         Outcome::Rejected(rejection) => match rejection {
             Rejection::TooLong { len, .. } => CommandError::TooLong { command: (), len },
             Rejection::Busy { .. } => CommandError::Busy(()),
+            Rejection::NotLeader => CommandError::NotLeader(()),
             Rejection::ReadOnly => CommandError::ReadOnly(()),
             Rejection::Conflict(conflict) => CommandError::Conflict {
                 command: (),
@@ -161,6 +162,7 @@ impl<M: StateMachine> Pending<M> {
     pub(super) async fn feed(
         group: &Arc<Membership>,
         command: M::Command,
+        term: Option<Term>,
     ) -> Result<Self, CommandError<M::Command>> {
         if let Err(error) = group.begins().await {
             return Err(error.map(|()| command));
@@ -170,7 +172,7 @@ impl<M: StateMachine> Pending<M> {
             Ok(cost) => cost,
             Err(error) => return Err(error.map(|()| command)),
         };
-        match group.send(commands.take(), cost).await {
+        match group.send(commands.take(), term, cost).await {
             Some(answer) => Ok(Self {
                 answer,
                 command: Some(command),
@@ -281,7 +283,7 @@ impl<M: StateMachine> PendingMany<M> {
             let _ = reply.send(Outcomes::default());
             Some(answer)
         } else {
-            self.group.send(encoded, cost).await
+            self.group.send(encoded, None, cost).await
         };
         self.requests.push_back(Sent { request, answer });
     }

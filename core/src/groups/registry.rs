@@ -12,7 +12,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::{Generation, Position, bonds};
 use smalti_discovery::{Catalog, PeerEntry, Selection};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::authorization::Keyring;
@@ -268,7 +268,10 @@ impl Groups {
             }
             Operation::Delete if joined.is_over => return Err(OperationRefused::NotAMember),
             Operation::Delete => return Ok(None),
-            Operation::TransferLeadership if status.is_leader() => Event::TransferLeadership,
+            // The operator observes the result in the group's status.
+            Operation::TransferLeadership if status.is_leader() => {
+                Event::TransferLeadership(None, oneshot::channel().0)
+            }
             Operation::Remove(peer) if status.is_leader() => Event::Remove(peer),
             Operation::TransferLeadership | Operation::Remove(_) => {
                 return Err(OperationRefused::NotTheLeader);
@@ -297,6 +300,12 @@ impl Groups {
         let told = joined.events.send(event);
         told.map_err(|_| OperationRefused::NotAMember)?;
         Ok(None)
+    }
+
+    /// Returns the group's name for logs, or its short id if this node is not a member.
+    pub(crate) fn name_of(&self, group: GroupId) -> Arc<str> {
+        let name = self.members().get(&group).map(|it| it.name.clone());
+        name.unwrap_or_else(|| group.short().into())
     }
 
     /// Tells the worker of a group, and gives the group's name; `None` where the node is not in it.

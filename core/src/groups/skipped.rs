@@ -46,7 +46,7 @@ impl SkippedEntries {
             };
             match parsed() {
                 Some((of, entry)) => drop(all.entry(of).or_default().insert(entry)),
-                None => tracing::warn!(file = NAME, line, "a line names no entry of a group"),
+                None => tracing::warn!(file = NAME, line, "ignoring a malformed line"),
             }
         }
         Self {

@@ -169,6 +169,20 @@ impl GroupStatus {
             .is_some_and(|it| Some(it.sealed) == self.generation)
     }
 
+    /// Checks that this node can force a recovery.
+    pub(super) const fn check_recover(&self, may_write: bool) -> Result<(), OperationRefused> {
+        if !may_write {
+            Err(OperationRefused::ReadOnly)
+        } else if self.generation.is_none() || self.stopped.is_some() {
+            Err(OperationRefused::NotAMember)
+        } else if self.has_quorum() && self.waiting.is_none() {
+            // An automatic recovery that waits for confirmation has a leader, and can be forced.
+            Err(OperationRefused::HasQuorum)
+        } else {
+            Ok(())
+        }
+    }
+
     /// Checks that this node can resolve its conflict in favor of `keep`.
     pub(super) fn check_resolve(
         &self,
@@ -181,19 +195,6 @@ impl GroupStatus {
         let conflict = self.conflict.ok_or(OperationRefused::NoConflict)?;
         let discard = conflict.other_than(keep);
         discard.map(drop).ok_or(OperationRefused::NotInConflict)
-    }
-
-    /// Logs the conflict if it has changed since the status `before`.
-    pub(super) fn log_conflict(&self, before: &Self, group: &str) {
-        match self.conflict {
-            unchanged if unchanged == before.conflict => {}
-            Some(conflict) if self.is_sealed() => {
-                tracing::error!(group, %conflict, "lost a conflict, rejecting commands");
-            }
-            Some(conflict) => tracing::warn!(group, %conflict, "another generation is sealed"),
-            None if before.is_sealed() => tracing::info!(group, "conflict resolved"),
-            None => {}
-        }
     }
 
     /// Whether the node leads.

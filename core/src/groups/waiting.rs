@@ -1,6 +1,6 @@
 //! Tracks and logs why a node can neither join nor create a group.
 
-use smalti_base::id::{GroupId, PeerId};
+use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::Difference;
 use smalti_consensus::creation::Waiting;
@@ -35,7 +35,7 @@ impl Wait {
     pub(super) fn update(
         &mut self,
         now: Instant,
-        group: GroupId,
+        group: &str,
         is_forming: bool,
     ) -> Option<Waiting> {
         let differs = self.differing.filter(|_| is_forming);
@@ -49,9 +49,9 @@ impl Wait {
         if waited >= LOGS_AFTER && self.logged != entry {
             self.logged = entry;
             if waited >= WARNS_AFTER {
-                tracing::warn!(group = %group.short(), %reason, "still waiting for a group");
+                tracing::warn!(%group, %reason, "still waiting for a group");
             } else {
-                tracing::info!(group = %group.short(), %reason, "waiting for a group");
+                tracing::info!(%group, %reason, "waiting for a group");
             }
         }
         Some(reason)

@@ -17,7 +17,7 @@ use smalti_consensus::creation::{GroupInput, GroupOutput};
 use smalti_consensus::group::{Former, GroupMachine};
 use smalti_consensus::{
     self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, Replaced,
-    StateMachine as _, StorageError, Version, Write, WriteId,
+    StateMachine as _, StorageError, Term, Version, Write, WriteId,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -33,15 +33,17 @@ use super::error::{QueryError, Stopped};
 use super::event::GroupEvent;
 use super::generation_changes::{GenerationChange, GenerationChanges};
 use super::inbox::{Event, LeaveRequest, MessageBytes};
+use super::log::GroupLog;
 use super::query::{Consistency, Query};
 use super::switchboard::{Outgoing, Switchboard};
+use super::transfers::Transfers;
 use super::view::GroupStatus;
 use super::waiting::Wait;
 use crate::meters::{GroupMeter, Leader};
 use crate::store::GroupStore;
-use crate::task::Tasks;
 use crate::task::timer::Timer;
 use crate::task::watched::Watched;
+use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 use crate::witness::witness;
 
@@ -55,6 +57,7 @@ const ENCODE_BUFFER_LEN: usize = 64 << 10;
 /// What a worker is made of.
 pub(super) struct Parts {
     pub(super) group: GroupId,
+    pub(super) name: Arc<str>,
     pub(super) tasks: Tasks,
     pub(super) machine: GroupMachine<Erased>,
     pub(super) writer: Arc<Writer>,
@@ -105,6 +108,8 @@ pub(super) struct Worker {
     wait: Wait,
     shown: GroupStatus,
     leader: Leader,
+    log: GroupLog,
+    transfers: Transfers,
     /// The last write that was submitted to the store.
     written: WriteId,
     /// The events of this turn. They are published after the status, so that a receiver finds the
@@ -133,6 +138,8 @@ impl Worker {
             wait: Wait::default(),
             shown: GroupStatus::new(),
             leader: Leader::default(),
+            log: GroupLog::new(parts.name.clone(), parts.machine.status().preference),
+            transfers: Transfers::default(),
             written: WriteId::default(),
             events: Vec::new(),
             leavers: Vec::new(),
@@ -232,7 +239,14 @@ impl Worker {
                         return;
                     }
                     Err(error) => {
-                        tracing::warn!(peer = %peer.short(), %error, "a member says what is no message");
+                        let (group, name) = (&self.parts.name, peer.short());
+                        warn_limited!(
+                            self.parts.tasks,
+                            %group,
+                            peer = %name,
+                            %error,
+                            "failed to decode a message from a member"
+                        );
                         self.parts.switchboard.garbled(self.parts.group, peer);
                         return;
                     }
@@ -240,11 +254,12 @@ impl Worker {
             }
             Event::Execute {
                 commands,
+                term,
                 cost,
                 reply,
                 sent,
             } => {
-                self.execute((now, sent), commands, cost, reply);
+                self.execute((now, sent), (commands, term), cost, reply);
                 return;
             }
             Event::Query { query, consistency } => {
@@ -287,7 +302,13 @@ impl Worker {
             }
             Event::Creation(GroupOutput::Waiting(reason)) => return self.wait.reported = reason,
             Event::Creation(GroupOutput::DeleteCommitted) => Input::Delete,
-            Event::TransferLeadership => Input::TransferLeadership,
+            Event::TransferLeadership(target, reply) => {
+                if !self.transfers.request(target, reply) {
+                    return;
+                }
+                Input::TransferLeadership(target)
+            }
+            Event::SetPreference(preference) => Input::SetPreference(preference),
             Event::Remove(peer) => Input::Remove(peer),
             Event::Recover => Input::Recover,
             Event::Resolve(keep) => Input::Resolve(keep),
@@ -297,19 +318,31 @@ impl Worker {
                 Input::LeaveBy(now + self.parts.departure_window)
             }
         };
+        match input {
+            Input::Bonded(peer) | Input::Heard(peer) => {
+                self.log.reachability(&self.shown, peer, true);
+            }
+            Input::Unbonded(peer) | Input::Silent(peer) => {
+                self.log.reachability(&self.shown, peer, false);
+            }
+            _ => {}
+        }
         self.parts.machine.handle(now, input);
     }
 
     fn execute(
         &mut self,
         (now, sent): (Instant, Instant),
-        commands: Commands,
+        (commands, term): (Commands, Option<Term>),
         cost: usize,
         reply: oneshot::Sender<Outcomes>,
     ) {
         let count = commands.count() as usize;
         let first = self.calls.open((now, sent), count, cost, reply);
-        let input = Input::ExecuteMany(first, commands);
+        let input = match term {
+            Some(term) => Input::ExecuteInTerm(term, first, commands),
+            None => Input::ExecuteMany(first, commands),
+        };
         self.parts.machine.handle(now, input);
     }
 
@@ -396,7 +429,7 @@ impl Worker {
         let now = self.now();
         let status = self.parts.machine.status();
         let is_forming = status.generation.is_none();
-        let waiting = self.wait.update(now, self.parts.group, is_forming);
+        let waiting = self.wait.update(now, &self.parts.name, is_forming);
         let mut status = self.shown.updated(&status, waiting);
         if self.is_unvalidated {
             // Conditions on the applied index promise that reads see those entries.
@@ -410,10 +443,7 @@ impl Worker {
         if status != self.shown {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
-            if status.is_leader() && !self.shown.is_leader() {
-                tracing::debug!(group = %self.parts.group.short(), term = status.term.0, "this node leads the group");
-            }
-            status.log_conflict(&self.shown, &self.parts.backups.name);
+            self.log.status(&self.shown, &status);
             if status.stalled != self.shown.stalled {
                 // They may have left the group for good, which each of them can say, or be named in the
                 // catalog as members no longer for another reason.
@@ -423,6 +453,7 @@ impl Worker {
             self.shown.clone_from(&status);
             self.parts.status.set(status);
         }
+        self.log.progress(now, &self.parts.machine.status());
         self.publish_events();
     }
 
@@ -479,10 +510,11 @@ impl Worker {
             // What else it has said already is not looked at.
             Output::Overstepped(peer) => {
                 if self.bonded.remove(&peer) {
-                    tracing::warn!(
-                        group = %self.parts.group.short(),
+                    warn_limited!(
+                        self.parts.tasks,
+                        group = %self.parts.name,
                         peer = %peer.short(),
-                        "a member that may only read says what only writers say, and is shut out"
+                        "disconnected a read-only member that sent a writer's message"
                     );
                     self.parts.switchboard.overstepped(self.parts.group, peer);
                 }
@@ -560,8 +592,11 @@ impl Worker {
     }
 
     fn event(&mut self, event: consensus::Event) {
+        self.log.event(&self.parts.tasks, &event);
+        if let consensus::Event::TransferEnded(result) = event {
+            self.transfers.end(result);
+        }
         if let consensus::Event::LeaveRefused(why) = event {
-            tracing::warn!(group = %self.parts.group.short(), ?why, "cannot leave group");
             for caller in self.leavers.drain(..) {
                 // The caller may have dropped its future.
                 let _ = caller.refusal.send(why);
@@ -570,10 +605,11 @@ impl Worker {
         if let consensus::Event::Differs(peer, difference) = &event {
             self.wait.differs(*peer, *difference);
         }
-        self.events.extend(GroupEvent::of(self.parts.group, event));
+        self.events.extend(GroupEvent::of(event));
     }
 
     fn publish_events(&mut self) {
+        self.transfers.reply();
         for event in std::mem::take(&mut self.events) {
             self.tell(event);
         }
@@ -607,15 +643,7 @@ impl Worker {
 
     fn end(&mut self, why: Stopped) -> Ended {
         self.has_ended = true;
-        match &why {
-            Stopped::Left | Stopped::ShutDown => {
-                tracing::debug!(group = %self.parts.group.short(), %why, "a group has ended here");
-            }
-            Stopped::Deleted => tracing::info!(group = %self.parts.group.short(), "group deleted"),
-            _ => {
-                tracing::error!(group = %self.parts.group.short(), %why, "a group has stopped on this node");
-            }
-        }
+        self.log.stopped(&why);
         if !matches!(why, Stopped::Storage(_)) {
             // The store completes the submitted writes before it closes.
             for event in self.parts.machine.take_held_events(self.written) {

@@ -129,6 +129,9 @@ impl<K: Key, V: Value> Keeper<K, V> {
         let end = self.renew().await;
         if end == State::Released {
             self.free().await;
+        } else {
+            let (leases, token) = (self.map.id().label(), self.slot.token);
+            tracing::warn!(%leases, token, "lease lost");
         }
         self.state.send_replace(end);
     }

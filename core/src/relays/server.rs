@@ -17,7 +17,7 @@ use super::{Message, Relaying, Told};
 use crate::connections::link::Link;
 use crate::connections::{Listener, Permit};
 use crate::runtime::{Connection, Endpoint};
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
 
 /// Nodes that can be reached through this one. More look for another relay.
 const CLIENTS_MAX: usize = 1_024;
@@ -153,7 +153,12 @@ impl Server {
         }
         let (to_peer, from_peer, secret) = self.draw();
         if !ways.relay([to_peer, from_peer], [seen, seen_peer]) {
-            tracing::warn!(%asker, %peer, "a way is refused: this node relays too many already");
+            warn_limited!(
+                self.tasks,
+                from = %asker.short(),
+                to = %peer.short(),
+                "relay is full; refused a path"
+            );
             return None;
         }
         let told = Told {

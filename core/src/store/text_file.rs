@@ -15,7 +15,7 @@ pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>, name: &'sta
         Some(Ok(text)) => text,
         Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => String::new(),
         Some(Err(error)) => {
-            tracing::warn!(file = name, %error, "a file of the data directory cannot be read");
+            tracing::warn!(file = name, %error, "failed to read a file in the data directory");
             String::new()
         }
         None => String::new(),
@@ -36,7 +36,7 @@ pub(crate) async fn write(
     match writing.await {
         Some(Ok(())) => true,
         Some(Err(error)) => {
-            tracing::warn!(file = name, %error, "a file of the data directory cannot be written");
+            tracing::warn!(file = name, %error, "failed to write a file in the data directory");
             false
         }
         None => false,

@@ -89,7 +89,7 @@ impl<D: Datum, S: Fold<D>> State for Folded<D, S> {
         match D::decode(message) {
             Ok(message) => self.state.fold(message),
             Err(error) => {
-                tracing::error!(%error, "a message that was sent cannot be decoded again, and is not folded");
+                tracing::error!(%error, "failed to decode a sent message; the state omits it");
             }
         }
     }
@@ -97,14 +97,18 @@ impl<D: Datum, S: Fold<D>> State for Folded<D, S> {
     fn encode(&self) -> Option<Bytes> {
         let mut out = BytesMut::new();
         if let Err(error) = Datum::encode(&self.state, &mut out) {
-            tracing::error!(%error, state = type_name::<S>(), "a state cannot be encoded");
+            tracing::error!(
+                %error,
+                state = type_name::<S>(),
+                "failed to encode the state of a stream"
+            );
             return None;
         }
         if out.len() > STATE_LEN_MAX {
             tracing::error!(
                 bytes = out.len(),
                 state = type_name::<S>(),
-                "a state is longer than {STATE_LEN_MAX} bytes: no view gets it"
+                "state exceeds the maximum of {STATE_LEN_MAX} bytes; views do not receive it"
             );
             return None;
         }

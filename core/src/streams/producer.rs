@@ -516,7 +516,7 @@ impl Streams {
             Ok(producer) | Err(ProducerError::AlreadyExists(producer)) => producer,
             Err(ProducerError::ShuttingDown) => self.ended_producer(Stopped::ShutDown),
             Err(error) => {
-                tracing::warn!(%error, "a stream cannot be produced");
+                tracing::warn!(%error, "failed to create a producer");
                 self.ended_producer(Stopped::Failed(error.to_string()))
             }
         }

@@ -25,8 +25,8 @@ use super::writer::{End, Grant, Verdict, serve, wait};
 use crate::discovery::{CatalogWatch, Discovery};
 use crate::meters::StreamMeter;
 use crate::runtime::Clock;
-use crate::task::Tasks;
 use crate::task::driver::{Host, drive};
+use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
 /// What waits for the worker. Beyond it, who asks for a subscription waits.
@@ -198,12 +198,18 @@ impl Host for Worker {
                 let id = SubscriptionId(self.next_id);
                 self.next_id += 1;
                 let peer = request.peer;
-                let stream = self.core.stream.short();
+                let stream = self.core.stream.label();
                 match judged.map(|it| *it) {
                     None | Some(Judged::Readable(None)) => {}
                     Some(Judged::Readable(Some(difference))) => {
                         let difference = difference.shortened();
-                        tracing::warn!(%stream, peer = %peer.short(), "a consumer cannot read some of the messages: {difference}");
+                        warn_limited!(
+                            self.tasks,
+                            %stream,
+                            peer = %peer.short(),
+                            %difference,
+                            "consumer cannot decode some messages"
+                        );
                         self.follow_ups.push_back(Input::Differs {
                             peer,
                             difference,
@@ -212,7 +218,13 @@ impl Host for Worker {
                     }
                     Some(Judged::Unreadable(difference)) => {
                         let difference = difference.shortened();
-                        tracing::warn!(%stream, peer = %peer.short(), "a consumer cannot read the messages: {difference}");
+                        warn_limited!(
+                            self.tasks,
+                            %stream,
+                            peer = %peer.short(),
+                            %difference,
+                            "consumer has an incompatible schema"
+                        );
                         self.keep(id, request, difference.clone());
                         return Some(Input::Differs {
                             peer,
@@ -265,7 +277,10 @@ impl Host for Worker {
                 }
             }
             Output::GoBack(id) => {
-                tracing::debug!(stream = %self.core.stream.short(), "a consumer lags: it is sent what was kept");
+                tracing::debug!(
+                    stream = %self.core.stream.short(),
+                    "a consumer lags: it is sent what was kept"
+                );
                 self.core.fanout.go_back(id);
             }
             Output::Refuse { id, refusal } => {

@@ -24,7 +24,7 @@ use super::subscription::{Event, Subscription};
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
 use crate::connections::{Connections, Lease, LinkError};
 use crate::runtime::{ConnectionError, RecvStream, SendStream, StreamError};
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
 
 /// How long a producer is given to answer, once it is connected.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -325,7 +325,7 @@ impl Reader {
         let is_whole = difference.is_none() || !matches!(self.beginning, Beginning::State(_));
         let is_readable = is_readable && is_whole;
         let attempt = self.subscription.attempt;
-        let stream = self.subscribe.stream.short();
+        let stream = self.subscribe.stream.label();
         let peer = self.subscription.peer.short();
         let turned = difference.clone().map(Difference::turned);
         let verdict = match (is_readable, turned) {
@@ -341,14 +341,26 @@ impl Reader {
             return Ok(());
         };
         if is_readable {
-            tracing::warn!(%stream, %peer, "some messages of a producer cannot be read here: {difference}");
+            warn_limited!(
+                self.tasks,
+                %stream,
+                %peer,
+                %difference,
+                "cannot decode some messages of a producer"
+            );
             self.tell(Event::Differs {
                 attempt,
                 difference,
             })
             .await;
         } else {
-            tracing::warn!(%stream, %peer, "the messages of a producer cannot be read here: {difference}");
+            warn_limited!(
+                self.tasks,
+                %stream,
+                %peer,
+                %difference,
+                "producer has an incompatible schema"
+            );
             self.tell(Event::Unreadable {
                 attempt,
                 difference,

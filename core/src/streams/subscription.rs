@@ -96,7 +96,12 @@ impl Subscription {
         if self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::debug!(%peer, sequence, %error, "a message cannot be read");
         } else {
-            tracing::warn!(%peer, sequence, %error, "a message cannot be read, and is passed over; later ones are told at debug");
+            tracing::warn!(
+                %peer,
+                sequence,
+                %error,
+                "skipped a message that cannot be decoded; further ones are logged at debug"
+            );
         }
     }
 }

@@ -12,7 +12,7 @@ use smalti_base::time::Duration;
 use smalti_messaging::datum::Datum;
 
 use super::shared::Core;
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
 
 /// How long the sink may take with each message once the producer ends, and with its own end.
 const SINK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,17 +35,15 @@ pub(super) async fn pass_on<D: Datum>(core: Arc<Core>, tasks: Tasks, mut sink: U
             Ok(message) => {
                 if feed(&core, &tasks, &mut sink, message).await.is_err() {
                     tracing::warn!(
-                        stream = %core.stream.short(),
-                        "the sink of undelivered messages takes no more: they are dropped from now on"
-                    );
+                        stream = %core.stream.label(),
+                        "sink for undelivered messages failed; dropping further messages");
                     break;
                 }
             }
-            Err(error) => tracing::warn!(
-                stream = %core.stream.short(),
+            Err(error) => warn_limited!(tasks, 
+                stream = %core.stream.label(),
                 %error,
-                "an undelivered message cannot be decoded again: it is dropped"
-            ),
+                "dropped an undelivered message that cannot be decoded"),
         }
     }
     core.fanout.forget_undelivered();

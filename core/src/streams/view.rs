@@ -221,7 +221,11 @@ async fn follow<D: Datum, S: Fold<D>>(
                     states.lock().insert(from.peer, Arc::new(state));
                 }
                 Some(Err(error)) => {
-                    tracing::error!(peer = %from.peer.short(), %error, "a state cannot be read");
+                    tracing::error!(
+                        peer = %from.peer.short(),
+                        %error,
+                        "failed to decode the state of a stream"
+                    );
                 }
                 // The application's code has panicked, which was reported.
                 None => return,

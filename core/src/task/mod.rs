@@ -4,6 +4,7 @@
 pub(crate) mod clock;
 pub(crate) mod driver;
 pub(crate) mod events;
+pub(crate) mod log_limit;
 pub mod select;
 pub(crate) mod stopped;
 pub(crate) mod tasks;
@@ -11,4 +12,5 @@ pub(crate) mod timer;
 pub mod watch;
 pub(crate) mod watched;
 
+pub(crate) use self::log_limit::warn_limited;
 pub(crate) use self::tasks::Tasks;

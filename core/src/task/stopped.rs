@@ -48,8 +48,8 @@ pub enum Stopped {
     /// does so again after each restart, start all of them with
     /// [`skip_entry`](crate::groups::GroupBuilder::skip_entry).
     #[error(
-        "the state machine has panicked at entry {entry} of the log: {why}. Where that happens on every node, mend the state machine, or have all nodes \
-         pass over the entry: smalti group skip GROUP {entry}"
+        "the state machine has panicked at entry {entry} of the log: {why}; fix the state machine \
+         and restart, or run `smalti group skip GROUP {entry}` for every member that stops there"
     )]
     Poisoned {
         /// The entry.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use smalti_base::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+use super::log_limit::{Callsite, LogLimits};
 use crate::runtime::{BoxFuture, Runtime};
 use crate::watch;
 
@@ -15,6 +16,8 @@ pub(crate) struct Tasks {
     runtime: Arc<dyn Runtime>,
     cancelled: CancellationToken,
     running: Arc<Counter>,
+    /// Shared by all owners of a node.
+    log_limits: Arc<LogLimits>,
 }
 
 /// How many tasks of an owner and of those below it have not ended.
@@ -45,6 +48,7 @@ impl Tasks {
             runtime,
             cancelled: CancellationToken::new(),
             running: Counter::new(None),
+            log_limits: Arc::default(),
         }
     }
 
@@ -54,11 +58,17 @@ impl Tasks {
             runtime: self.runtime.clone(),
             cancelled: self.cancelled.child_token(),
             running: Counter::new(Some(self.running.clone())),
+            log_limits: self.log_limits.clone(),
         }
     }
 
     pub(crate) fn runtime(&self) -> &Arc<dyn Runtime> {
         &self.runtime
+    }
+
+    /// Applies the rate limit of [`warn_limited`](super::warn_limited).
+    pub(crate) fn admit_log(&self, callsite: Callsite) -> Option<u64> {
+        self.log_limits.admit(self.runtime.now(), callsite)
     }
 
     /// Runs `task` until it ends or the owner cancels it: it is then dropped at the point where it waits.

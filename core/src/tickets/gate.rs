@@ -60,9 +60,10 @@ impl Gates {
         }
         let id = GateId(self.opened.fetch_add(1, Ordering::Relaxed));
         let (decided, decisions) = watch::channel(Decisions::new());
+        let name = name.into();
         let opened = Event::Opened {
             gate: id,
-            name: name.into(),
+            name: name.clone(),
             validators,
             decided,
         };
@@ -70,6 +71,7 @@ impl Gates {
         let _ = self.events.send(opened);
         Some(Gate(Arc::new(Open {
             id,
+            name,
             events: self.events.clone(),
             decisions,
         })))
@@ -82,6 +84,7 @@ pub(crate) struct Gate(Arc<Open>);
 
 struct Open {
     id: GateId,
+    name: Arc<str>,
     events: mpsc::UnboundedSender<Event>,
     decisions: watch::Receiver<Decisions>,
 }
@@ -95,6 +98,11 @@ impl Drop for Open {
 impl Gate {
     pub(crate) fn id(&self) -> GateId {
         self.0.id
+    }
+
+    /// Returns the name of the stream, function or group that the gate protects.
+    pub(crate) fn name(&self) -> &str {
+        &self.0.name
     }
 
     /// What was decided on the peer; `None` where it is undecided. From then on it is decided on.

@@ -21,8 +21,8 @@ use super::gate::{Decisions, Gates, Validators};
 use super::validator::{Holder, InvalidTicket, TicketValidator};
 use crate::connections::{Connections, Listener};
 use crate::discovery::{Discovery, wallet};
-use crate::task::Tasks;
 use crate::task::driver::{Host, drive};
+use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
 /// How long a peer is given to show its tickets, the dial included.
@@ -306,14 +306,24 @@ impl Worker {
                 return;
             };
             let asking = wallet::ask(&connections, peer, class);
-            let tickets = match tasks.timeout(ASK_TIMEOUT, "tickets of a peer", asking).await {
+            let tickets = match tasks
+                .timeout(ASK_TIMEOUT, "tickets of a peer", asking)
+                .await
+            {
                 Some(Ok(tickets)) => Some(tickets.into()),
                 Some(Err(error)) => {
-                    tracing::debug!(peer = %peer.short(), %error, "a peer does not show its tickets");
+                    tracing::debug!(
+                        peer = %peer.short(),
+                        %error,
+                        "a peer does not show its tickets"
+                    );
                     None
                 }
                 None => {
-                    tracing::debug!(peer = %peer.short(), "a peer does not show its tickets in time");
+                    tracing::debug!(
+                        peer = %peer.short(),
+                        "a peer does not show its tickets in time"
+                    );
                     None
                 }
             };
@@ -358,7 +368,7 @@ impl Worker {
         });
     }
 
-    /// Tells people why a peer is not let in, unless it is for the same reason as before.
+    /// Logs and reports why a peer is rejected, unless the reason is unchanged.
     fn tell(&mut self, gate: GateId, peer: PeerId, why: &InvalidTicket) {
         let Some(gate) = self.gates.get_mut(&gate) else {
             return;
@@ -367,9 +377,20 @@ impl Worker {
             return;
         }
         if peer == self.discovery.local_id() {
-            tracing::warn!(to = %gate.name, %why, "this node would not let itself in, and waits: add a ticket to it");
+            warn_limited!(
+                self.tasks,
+                resource = %gate.name,
+                %why,
+                "this node has no valid ticket; add one"
+            );
         } else {
-            tracing::warn!(peer = %peer.short(), to = %gate.name, %why, "a node is not let in");
+            warn_limited!(
+                self.tasks,
+                peer = %peer.short(),
+                resource = %gate.name,
+                %why,
+                "peer has no valid ticket"
+            );
         }
         self.discovery.notify(Notice::TicketRejected {
             peer,

@@ -87,7 +87,7 @@ fn a_trust_domain_gets_the_secrets_and_another_machine_does_not() {
         .log
         .recv_timeout(PATIENCE)
         .unwrap()
-        .contains("is not let in")
+        .contains("peer has no valid ticket")
     {}
     // Those who are let in get the next one by then.
     while trusted.lines.try_recv().is_ok() {}

@@ -274,7 +274,7 @@ impl From<RedbStorage> for OpenStore {
 impl Drop for RedbStorage {
     fn drop(&mut self) {
         if let Err(error) = self.engine.close() {
-            tracing::warn!(%error, "the store was not closed well; all that was synced is there");
+            tracing::warn!(%error, "failed to close the store; synced data is intact");
         }
     }
 }

@@ -32,7 +32,10 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
             interfaces.iter().map(if_addrs::Interface::ip).collect()
         }
         Err(error) => {
-            tracing::warn!(%error, "cannot list the network interfaces: only loopback is announced");
+            tracing::warn!(
+                %error,
+                "failed to list the network interfaces; announcing only loopback"
+            );
             vec![Ipv4Addr::LOCALHOST.into()]
         }
     }

@@ -46,7 +46,7 @@ async fn live(network: Network, key: u32, board: Board) -> AppResult {
     // Nobody has proved that they are gone.
     sleep(Duration::from_secs(30)).await;
     assert!(!changed.is_condition_met());
-    map.recover();
+    map.recover()?;
     changed.await?;
     let changes = map.take_generation_changes();
     let [change] = &changes[..] else {

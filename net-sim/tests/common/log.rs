@@ -20,14 +20,21 @@ impl io::Write for Buffer {
 
 /// Returns the warnings and errors that `run` logs on this thread.
 pub(crate) fn warnings(run: impl FnOnce()) -> String {
+    capture(tracing::Level::WARN, run)
+}
+
+/// Returns the lines up to `level` that `run` logs on this thread, with their time and host.
+pub(crate) fn capture(level: tracing::Level, run: impl FnOnce()) -> String {
     // While only one subscriber exists, `tracing` caches a callsite as disabled if a thread
     // without a subscriber reaches it first. A second subscriber prevents that.
     let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let buffer = Buffer::default();
     let writer = buffer.clone();
     let subscriber = tracing_subscriber::fmt()
-        .with_max_level(tracing::Level::WARN)
-        .without_time()
+        .with_max_level(level)
+        .with_timer(smalti_sim::SimulatedTime)
+        .with_target(false)
+        .with_ansi(false)
         .with_writer(move || writer.clone());
     tracing::subscriber::with_default(subscriber.finish(), run);
     String::from_utf8_lossy(&buffer.0.lock().ignore_poison()).into_owned()

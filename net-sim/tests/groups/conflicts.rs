@@ -142,10 +142,7 @@ async fn node(
                 let written = map.extend(keys.map(|key| (key, ()))).await;
                 Some(written.map(drop).map_err(|error| error.to_string()))
             }
-            Some(Request::Recover) => {
-                map.recover();
-                Some(Ok(()))
-            }
+            Some(Request::Recover) => Some(map.recover().map_err(|it| it.to_string())),
             Some(Request::Resolve(keep)) => Some(map.resolve(keep).map_err(|it| it.to_string())),
             Some(Request::Restore(backup)) => Some(restore(&network, &backup).await),
         };

@@ -156,8 +156,8 @@ impl Host {
             }
             Request::SafeToStop => assert_eq!(group.when().safe_to_stop().await, Ok(())),
             Request::TransferLeadership => {
-                group.transfer_leadership();
-                assert_eq!(group.when().is_follower().await, Ok(()));
+                let leader = group.transfer_leadership(None).await?;
+                assert_eq!(group.leader(), Some(leader));
             }
             Request::ReplaceVoter => group.leave().await?,
             _ => self.write(group).await?,

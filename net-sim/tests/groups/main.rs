@@ -17,9 +17,11 @@ mod forming;
 mod health;
 mod idle;
 mod journal;
+mod leadership;
 mod leaving;
 #[path = "../common/log.rs"]
 mod log;
+mod logging;
 mod meeting;
 mod operators;
 mod recovering;

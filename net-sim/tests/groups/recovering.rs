@@ -80,7 +80,7 @@ async fn live(network: Network, name: &'static str, storage: Storage, board: Boa
             .take_if(|host| *host == name)
             .is_some()
         {
-            group.recover();
+            group.recover()?;
         }
         sleep(Duration::from_millis(100)).await;
     }
@@ -198,7 +198,7 @@ async fn belong(network: Network, belongings: Belongings) -> AppResult {
     belongings.found.borrow_mut().push(found);
     loop {
         if std::mem::take(&mut *belongings.ordered.borrow_mut()) {
-            group.recover();
+            group.recover()?;
         }
         match tokio::time::timeout(Duration::from_millis(5), events.recv()).await {
             Ok(Some(Ok(GroupEvent::Recovered(recovered)))) => {

@@ -91,7 +91,7 @@ impl Cluster {
             group,
             async move |network, map| -> smalti_sim::AppResult {
                 match remedy {
-                    Remedy::Recover => map.recover(),
+                    Remedy::Recover => map.recover()?,
                     Remedy::Create => network.groups().create(id(&network, group)?)?,
                     Remedy::Restore => {
                         let (_, backup) = backup.ok_or("there is no backup")?;

@@ -317,6 +317,11 @@ impl Listener {
         }
     }
 
+    fn recover(&self) {
+        // A refusal means that the group has regained its quorum, or has stopped.
+        let _ = self.group.recover();
+    }
+
     /// Until the group stops, and why it does.
     async fn listen(mut self, mut events: Events<GroupEvent>) -> Stopped {
         let mut order_at: Option<Instant> = None;
@@ -326,13 +331,13 @@ impl Listener {
                 event = events.recv() => event,
                 () = due(order_at) => {
                     order_at = None;
-                    self.group.recover();
+                    self.recover();
                     self.clients.findings.reach(rare::ORDERED);
                     continue;
                 },
                 // The sender is in our hands as well.
                 _ = orders.changed() => {
-                    self.group.recover();
+                    self.recover();
                     continue;
                 },
                 () = sleep(SHOWS_EVERY) => {

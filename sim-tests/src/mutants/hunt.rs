@@ -95,6 +95,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::VoteKeptAtShutdown
         | Mutant::ReadyBeforeVoting
         | Mutant::LastCopyDeleted
+        // No campaign checks which voter leads, or in which term a command is applied.
+        | Mutant::PreferenceNotAnnounced
+        | Mutant::TransferIgnoresPreference
+        | Mutant::CommandRetriedInLaterTerm
         // Whoever wants something of the group misses its leader soon all the same.
         | Mutant::SilentLeaderNotMissed
         | Mutant::ReaderBelieved

@@ -7,7 +7,8 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_consensus::testing::{Command, CommandId, Harness, Operation, value_of};
 use smalti_consensus::{
-    CallId, CommandsBuilder, Generation, Index, Input, Outcome, ReadError, ReadId, Version,
+    CallId, CommandsBuilder, Generation, Index, Input, LeadershipPreference, Outcome, ReadError,
+    ReadId, Version,
 };
 use smalti_sim::rng::{Streams, below, chance, exponential};
 use smalti_sim::time::SimTime;
@@ -172,7 +173,7 @@ impl Clients {
     pub(super) fn act(
         &mut self,
         node: NodeIndex,
-        leads: bool,
+        role: (bool, LeadershipPreference),
         harness: &mut Harness,
         ctx: &mut Ctx,
     ) -> Option<SimTime> {
@@ -196,14 +197,20 @@ impl Clients {
         if takes_place && ctx.is_up(node) {
             self.done.push(id);
             let of_client = std::mem::replace(&mut client.rng, own);
-            self.operate(node, leads, harness, ctx);
+            self.operate(node, role, harness, ctx);
             self.clients[node.0 as usize].rng = of_client;
         }
         Some(ctx.now() + next)
     }
 
     /// Has a node, which is up, ask for something.
-    fn operate(&mut self, node: NodeIndex, leads: bool, harness: &mut Harness, ctx: &mut Ctx) {
+    fn operate(
+        &mut self,
+        node: NodeIndex,
+        (leads, configured): (bool, LeadershipPreference),
+        harness: &mut Harness,
+        ctx: &mut Ctx,
+    ) {
         let (workload, nodes) = (self.workload, self.clients.len() as u32);
         let client = &mut self.clients[node.0 as usize];
         if chance(&mut client.rng, workload.give_up_ppm) && !client.open.is_empty() {
@@ -212,13 +219,22 @@ impl Clients {
             self.calls[call.0 as usize].given_up = true;
             submit(node, Input::GiveUp(call), harness, ctx);
         }
-        if chance(&mut client.rng, workload.transfer_ppm) && leads {
+        let is_administered = chance(&mut client.rng, workload.transfer_ppm);
+        if is_administered && !leads && configured == LeadershipPreference::Normal {
+            // A factor of 1 affects transfers, but not the time limits of the checks.
+            let preference = match client.acts.is_multiple_of(2) {
+                true => LeadershipPreference::Reluctant { factor: 1 },
+                false => configured,
+            };
+            submit(node, Input::SetPreference(preference), harness, ctx);
+        }
+        if is_administered && leads {
             // An operator may take one for dead that is merely silent.
             let (is_removal, wanted) = (client.acts.is_multiple_of(2), client.acts / 2);
             let wanted = NodeIndex(wanted % nodes);
             let input = match is_removal {
                 true => Input::Remove(peer(wanted)),
-                false => Input::TransferLeadership,
+                false => Input::TransferLeadership((client.acts % 4 == 1).then(|| peer(wanted))),
             };
             submit(node, input, harness, ctx);
         }

@@ -552,7 +552,10 @@ impl Environment<Driven> for Cluster {
             Scheduled::Client(node) => {
                 // A node whose machine has stopped asks nothing; its application goes on with the node.
                 let leads = self.node(node).seen.leads();
-                let next = self.clients.act(node, leads, &mut self.harness, ctx);
+                let preference = self.setup.preferences[node.0 as usize];
+                let next = self
+                    .clients
+                    .act(node, (leads, preference), &mut self.harness, ctx);
                 if let Some(next) = next {
                     ctx.schedule(next, Scheduled::Client(node));
                 }

@@ -24,9 +24,16 @@ pub(super) fn of_input(input: &Input) -> u64 {
             commands(all, &mut hasher);
             hasher.finish()
         }
+        Input::ExecuteInTerm(term, first, all) => {
+            let mut hasher = TraceHasher::new();
+            (27u8, term.0, first.0).hash(&mut hasher);
+            commands(all, &mut hasher);
+            hasher.finish()
+        }
         Input::GiveUp(call) => digest(&(8u8, call.0)),
         Input::Read(read) => digest(&(9u8, read.0)),
-        Input::TransferLeadership => digest(&10u8),
+        Input::TransferLeadership(target) => digest(&(10u8, target)),
+        Input::SetPreference(preference) => digest(&(26u8, format!("{preference:?}"))),
         Input::Leave => digest(&11u8),
         Input::Resolve(keep) => digest(&(25u8, keep)),
         Input::Recover => digest(&12u8),

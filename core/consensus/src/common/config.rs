@@ -24,20 +24,35 @@ pub enum StorageClass {
     Durable,
 }
 
-/// How eagerly a member leads.
+/// How willing a member is to become the leader.
+///
+/// The variants are listed from most to least preferred. A preference affects elections and
+/// leadership transfers, but it does not guarantee which member leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeadershipPreference {
-    /// Like any other. Default.
+    /// The member votes and starts elections without delay. This is the default.
     #[default]
     Normal,
-    /// Waits so many times as long before it stands for election.
+    /// The member votes, but waits longer than others before it starts an election.
     Reluctant {
-        /// How many times; 3 is usual.
+        /// The multiplier of the election timeout, typically 3. A member with a higher factor is
+        /// less preferred.
         factor: u32,
     },
-    /// It follows and reads, and is never made a voter. One that was a voter before votes until another has taken
-    /// its place, and leads only where nobody else can.
+    /// The member replicates the log and is never promoted to a voter. If it is already a voter, it
+    /// votes until another member replaces it, and leads only if no other member can.
     Observer,
+}
+
+impl LeadershipPreference {
+    /// Returns a sort key that is lowest for the most preferred leader.
+    pub(crate) const fn reluctance(self) -> (u8, u32) {
+        match self {
+            Self::Normal => (0, 0),
+            Self::Reluctant { factor } => (1, factor),
+            Self::Observer => (2, 0),
+        }
+    }
 }
 
 /// The consensus settings of one member of a group. Members may use different settings.

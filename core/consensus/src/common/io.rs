@@ -4,6 +4,7 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
+use super::config::LeadershipPreference;
 use super::conflict::Conflict;
 use super::creation::{Claim, Creation};
 use super::entry::{Commands, SessionId};
@@ -49,12 +50,18 @@ pub enum Input {
     /// is longer than [`COMMAND_LEN_MAX`](crate::COMMAND_LEN_MAX), and each is a command: none stands in the place of
     /// one that was given up.
     ExecuteMany(CallId, Commands),
+    /// Like [`ExecuteMany`](Self::ExecuteMany), but the commands are appended only by this member,
+    /// and only while it leads this term. Otherwise they end with [`Rejection::NotLeader`].
+    ExecuteInTerm(Term, CallId, Commands),
     /// The caller of a command waits no longer; if it was not applied yet, it is not to be.
     GiveUp(CallId),
     /// A linearizable read.
     Read(ReadId),
-    /// The leader is to hand over to the voter that is furthest, if there is one.
-    TransferLeadership,
+    /// Transfers leadership to this voter, or to the most preferred one. The result is reported by
+    /// [`Event::TransferEnded`]. Ignored until the result of the previous request is reported.
+    TransferLeadership(Option<PeerId>),
+    /// Changes this member's leadership preference. Ignored at a member that may only read.
+    SetPreference(LeadershipPreference),
     /// An operator says that a voter is gone for good: the leader is to remove it. Ignored where the leader hears it.
     Remove(PeerId),
     /// Leaves the group permanently, once the other members can continue without this one. The
@@ -199,6 +206,9 @@ pub enum Rejection {
     /// This member may only read.
     #[error("this node may only read: the group's write key is needed to write")]
     ReadOnly,
+    /// The command is bound to a term that this member does not lead, or no longer leads.
+    #[error("this node is not the leader of the command's term")]
+    NotLeader,
     /// The member's generation is sealed until an operator resolves a conflict.
     #[error("{0}")]
     Conflict(Conflict),
@@ -255,6 +265,44 @@ pub enum LeaveRefusal {
     NoQuorum,
 }
 
+/// The reason why a leadership transfer has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TransferError {
+    /// This node is not the leader. The transfer was not started.
+    #[error("failed to transfer leadership: this node is not the leader")]
+    NotLeader,
+    /// The target is not a voter. The transfer was not started.
+    #[error("failed to transfer leadership: {} is not a voter", .0.short())]
+    NotAVoter(PeerId),
+    /// The target is unreachable, lagging, stopping or an observer. The transfer was not started.
+    #[error(
+        "failed to transfer leadership: {} is unreachable, lagging, stopping or an observer",
+        .0.short()
+    )]
+    Unavailable(PeerId),
+    /// No other voter is reachable, or the most preferred ones are lagging. The transfer was not
+    /// started.
+    #[error("failed to transfer leadership: no preferred voter is reachable and caught up")]
+    NoCandidate,
+    /// Another transfer is in progress, or has timed out within the last two election timeouts.
+    /// The transfer was not started.
+    #[error(
+        "failed to transfer leadership: another transfer is in progress or has just timed out; \
+         retry later"
+    )]
+    Busy,
+    /// The target was not elected in time. Leadership may still change.
+    #[error("the leadership transfer timed out; leadership may still change")]
+    TimedOut,
+    /// This member won the election instead of the target.
+    #[error("failed to transfer leadership: {} was elected instead", .0.short())]
+    OtherElected(PeerId),
+    /// The group has stopped on this node. The target may have been elected.
+    #[error("failed to transfer leadership: the group has stopped on this node")]
+    Stopped,
+}
+
 /// What others may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
@@ -271,6 +319,8 @@ pub enum Event {
     Restored(Index),
     /// It votes now, or no longer.
     Voting(bool),
+    /// A requested leadership transfer has elected this peer, or has failed.
+    TransferEnded(Result<PeerId, TransferError>),
     /// A request to leave has failed. The member keeps running.
     LeaveRefused(LeaveRefusal),
     /// The generation that it belonged to was discarded for another, to which it belongs now. Its state machine

@@ -34,7 +34,7 @@ pub use entry::{
 };
 pub use io::{
     CallId, Discarded, Event, Input, LeaveRefusal, Outcome, Output, ReadError, ReadId, Recovery,
-    Rejection, Replaced, StopReason, WriteId,
+    Rejection, Replaced, StopReason, TransferError, WriteId,
 };
 pub use messages::{
     Append, AppendOutcome, AppendReply, CommandSchema, Envelope, Forced, Hello, Inquiry, Intent,

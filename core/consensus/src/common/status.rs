@@ -39,6 +39,8 @@ pub struct Status<'a> {
     pub term: Term,
     /// The leader that it follows, or itself.
     pub leader: Option<Member>,
+    /// Its current leadership preference.
+    pub preference: LeadershipPreference,
     /// Where its log ends.
     pub last: Position,
     /// How far it knows the log to be committed.

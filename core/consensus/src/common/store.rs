@@ -207,7 +207,8 @@ pub enum StorageError {
     },
     /// What is there is not what was written.
     #[error(
-        "{what} is damaged: {how}; it is left as it is: restore it from another copy, or move it away and let the node join anew"
+        "{what} is damaged and was not modified: {how}; move the whole data directory away and \
+         restart the node, which then catches up from the other members"
     )]
     Damaged {
         /// The file or the part of it.
@@ -225,7 +226,8 @@ pub enum StorageError {
     },
     /// What was there is gone.
     #[error(
-        "{what} is missing beside {beside}: it had the node's key and all that the node has promised to others; put it back, or, if it is lost for good, remove {beside} as well, and the node begins anew"
+        "{what} is missing beside {beside}; if it was moved, move it back, but never restore it \
+         from a copy; otherwise remove the whole data directory, and the node starts with a new id"
     )]
     Missing {
         /// The file.

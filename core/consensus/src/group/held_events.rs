@@ -28,6 +28,7 @@ impl HeldEvents {
             | Event::Restored(_)
             | Event::Voting(_)
             | Event::LeaveRefused(_)
+            | Event::TransferEnded(_)
             | Event::Stalled(_) => WriteId::default(),
             Event::Committed(_) | Event::Differs(..) | Event::Diverged(..) => return Some(event),
         };

@@ -1,9 +1,11 @@
 //! The machine: it owns the parts, and carries to each what concerns it.
 
 mod catching_up;
+mod commands;
 mod conflicts;
 mod going_over;
 mod keeping;
+mod leadership;
 mod lifecycle;
 mod messages;
 mod recover;
@@ -19,7 +21,9 @@ use smalti_base::schema::TypeInfo;
 use smalti_base::time::Instant;
 use smalti_base::{Machine, mutant};
 
+use self::commands::TermBound;
 use self::going_over::Following;
+use self::leadership::TransferRequest;
 use super::certificates::Certifier;
 use super::divergence::StateDigests;
 use super::former::Former;
@@ -33,9 +37,9 @@ use crate::keys::WriteKey;
 use crate::raft::{CatchUp, Pulse, Reader, Saving, SnapshotShelf};
 use crate::replica::{Client, Replica};
 use crate::{
-    CallId, Commands, Config, Entry, Event, Forced, Identity, Index, Input, Merge, Message,
-    Outcome, Output, Owner, Payload, RULES_RELEASE, ReadError, ReadId, Recovered, Rejection,
-    RestoreError, Role, Run, StateMachine, Status, StopReason, StorageError, Version, WriteId,
+    Config, Entry, Event, Forced, Identity, Index, Input, Merge, Message, Output, Owner, Payload,
+    RULES_RELEASE, ReadError, ReadId, Recovered, RestoreError, Role, Run, StateMachine, Status,
+    StopReason, StorageError, Version, WriteId,
 };
 
 /// Entries that a leader has not committed yet, at most: what comes above is left to be sent again.
@@ -54,6 +58,8 @@ pub struct GroupMachine<S: StateMachine> {
     group: Group,
     replica: Replica<S>,
     client: Client,
+    term_bound: TermBound,
+    transfer: Option<TransferRequest>,
     asking: Asking,
     catch_up: Option<CatchUp>,
     /// The snapshot of a generation that was recovered from ours, on its way.
@@ -142,6 +148,8 @@ impl<S: StateMachine> GroupMachine<S> {
         }
         Ok(Self {
             client: Client::new(owner, forward_timeout),
+            term_bound: TermBound::default(),
+            transfer: None,
             asking: Asking::new(group.raft.run().id),
             catch_up: None,
             following: None,
@@ -196,6 +204,7 @@ impl<S: StateMachine> GroupMachine<S> {
             role: group.role(),
             term: raft.term(),
             leader: raft.leader().filter(|_| !group.is_stopped()),
+            preference: raft.preference(),
             last: raft.last(),
             commit: raft.commit(),
             applied: self.replica.applied().index,
@@ -337,6 +346,7 @@ impl<S: StateMachine> GroupMachine<S> {
         if self.initial_state.is_some() && self.is_caught_up() {
             self.initial_state = None;
         }
+        self.end_transfer(now);
         self.group.go_on_leaving(now);
         if self.group.is_stopped() {
             self.end_all();
@@ -411,6 +421,7 @@ impl<S: StateMachine> GroupMachine<S> {
         if !self.group.raft.may_write() {
             return;
         }
+        self.fence_calls();
         let reachable = self.group.raft.reachable_leader(&self.group.ctx);
         let must_wait = match reachable {
             Some(leader) if leader == self.group.raft.me() => {
@@ -527,13 +538,6 @@ impl<S: StateMachine> GroupMachine<S> {
         self.saving = Saving::new(self.group.config.storage, Index::ZERO);
     }
 
-    fn complete_calls(&mut self) {
-        while let Some((first, outcome)) = self.client.poll_ended() {
-            let outputs = &mut self.group.ctx.outputs;
-            outputs.push_back(Output::Ended(first, outcome));
-        }
-    }
-
     /// All that waits ends with the machine.
     fn end_all(&mut self) {
         self.client.stop();
@@ -541,35 +545,6 @@ impl<S: StateMachine> GroupMachine<S> {
         let outputs = &mut self.group.ctx.outputs;
         self.asking.fail_all(ReadError::Stopped, outputs);
         self.catch_up = None;
-    }
-
-    fn execute(&mut self, call: CallId, command: &[u8]) {
-        if !self.group.raft.may_write() {
-            self.reject(call, 1, &Rejection::ReadOnly);
-        } else if let Err(rejection) = self.client.execute(call, command) {
-            self.reject(call, 1, &rejection);
-        } else {
-            self.group.await_answer(self.now);
-        }
-    }
-
-    fn execute_many(&mut self, first: CallId, commands: Commands) {
-        let count = commands.count();
-        if !self.group.raft.may_write() {
-            self.reject(first, count, &Rejection::ReadOnly);
-        } else if let Err(rejection) = self.client.execute_many(first, commands) {
-            self.reject(first, count, &rejection);
-        } else {
-            self.group.await_answer(self.now);
-        }
-    }
-
-    fn reject(&mut self, first: CallId, count: u32, why: &Rejection) {
-        for call in (first.0..).take(count as usize) {
-            let outcome = Outcome::Rejected(why.clone());
-            let outputs = &mut self.group.ctx.outputs;
-            outputs.push_back(Output::Ended(CallId(call), outcome));
-        }
     }
 
     fn read(&mut self, now: Instant, id: ReadId) {
@@ -641,6 +616,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             match input {
                 Input::Execute(call, command) => self.execute(call, &command),
                 Input::ExecuteMany(first, commands) => self.execute_many(first, commands),
+                Input::ExecuteInTerm(_, first, commands) => self.execute_many(first, commands),
                 Input::Read(id) => {
                     let error = ReadError::Stopped;
                     self.group
@@ -686,9 +662,11 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
             Input::Deleted(generations) => self.deleted(now, generations),
             Input::Execute(call, command) => self.execute(call, &command),
             Input::ExecuteMany(first, commands) => self.execute_many(first, commands),
+            Input::ExecuteInTerm(term, first, all) => self.execute_in_term(term, first, all),
             Input::GiveUp(call) => self.client.give_up(call),
             Input::Read(id) => self.read(now, id),
-            Input::TransferLeadership => self.group.raft.transfer(&mut self.group.ctx, now),
+            Input::TransferLeadership(target) => self.request_transfer(now, target),
+            Input::SetPreference(preference) => self.set_preference(now, preference),
             Input::Remove(peer) => {
                 let (raft, ctx) = (&mut self.group.raft, &self.group.ctx);
                 raft.remove_failed(ctx, now, peer);
@@ -734,6 +712,7 @@ impl<S: StateMachine> Machine for GroupMachine<S> {
         let own = [
             (self.client.poll_timeout(), "calls"),
             (self.asking.poll_timeout(), "reads"),
+            (self.transfer.map(|it| it.until), "transfer result"),
             (self.shelf.poll_timeout(), "snapshot shelf"),
             (
                 self.catch_up.as_ref().and_then(CatchUp::poll_timeout),

@@ -38,7 +38,10 @@ impl Raft {
             let term = self.term;
             self.follow(ctx, now, term, None);
             // Not all at once.
-            let soon = ctx.jittered(Duration::ZERO, self.config.heartbeat_interval);
+            let mut soon = ctx.jittered(Duration::ZERO, self.config.heartbeat_interval);
+            if matches!(self.preference, LeadershipPreference::Reluctant { .. }) {
+                soon += self.config.heartbeat_interval;
+            }
             self.election_at = self.election_at.min(now + soon);
         }
     }

@@ -129,7 +129,7 @@ impl Raft {
         let is_settled = self.change_voters(ctx, now);
         let steps_down = self.is_observer() || self.intent == Intent::Stopping;
         if (is_settled && steps_down) || (self.is_stable() && !self.is_voter()) {
-            self.transfer(ctx, now);
+            self.step_down(ctx, now);
         }
         let awaits_replies = self.notify_members(ctx, is_settled);
         if let Some(leading) = self.leading_mut() {

@@ -1,38 +1,119 @@
-//! Handing over leadership (Ongaro 2014, section 3.10).
+//! Leadership preferences and leadership transfer (Ongaro 2014, section 3.10).
 
+use std::cmp::Reverse;
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::context::Context;
 use super::leading::Transfer;
 use super::state::{Raft, State};
-use crate::Message;
+use crate::{LeadershipPreference, Member, Message, TransferError};
 
-/// So many election timeouts lie between a handover that came to nothing and the next one.
+/// The number of election timeouts between a failed transfer and the next one.
 const TRANSFER_PAUSE: u32 = 2;
 
+/// A voter that the leader can reach, and that accepts the leadership.
+struct Successor {
+    member: Member,
+    reluctance: (u8, u32),
+    /// The end of the voter's log, or `None` if the voter is lagging.
+    matched: Option<u64>,
+}
+
+/// Returns the most preferred successor with the longest log, unless it is lagging.
+fn best(successors: impl Iterator<Item = Successor>) -> Option<Member> {
+    let best = successors.max_by_key(|it| (Reverse(it.reluctance), it.matched, it.member))?;
+    best.matched.and(Some(best.member))
+}
+
 impl Raft {
-    /// Hands leadership to the voter that is furthest, if there is one.
-    pub(crate) fn transfer(&mut self, ctx: &mut Context, now: Instant) {
-        self.note_who_keeps_up(ctx, now);
-        let until = now + self.config.election_timeout;
-        let Some(leading) = self.leading() else {
-            return;
-        };
-        if leading.transfer.is_some() || now < leading.no_transfer_before {
-            return;
+    /// Changes the preference of a member that may write. Returns whether it has changed.
+    pub(crate) fn set_preference(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        preference: LeadershipPreference,
+    ) -> bool {
+        if !self.may_write || self.preference == preference {
+            return false;
         }
-        let able = self.configuration().new_voters().filter_map(|voter| {
-            let progress = leading.progress.get(voter)?;
-            let is_able = progress.is_caught_up()
-                && self.is_reachable(ctx, now, voter)
+        self.preference = preference;
+        self.review_soon();
+        if self.generation.is_some() && self.leader.is_none() {
+            // A member that is no longer reluctant must not wait for its long timeout. The timer is
+            // never extended, because frequent changes could then prevent an election.
+            let before = self.election_at;
+            self.await_leader(ctx, now);
+            self.election_at = self.election_at.min(before);
+        }
+        true
+    }
+
+    /// Starts a transfer because this leader is stopping or must not lead. It cannot wait for a
+    /// lagging voter, so it selects among those that are caught up.
+    pub(super) fn step_down(&mut self, ctx: &mut Context, now: Instant) {
+        let caught_up = self.successors(ctx, now).filter(|it| it.matched.is_some());
+        if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
+            self.start_transfer(ctx, now, target);
+        }
+    }
+
+    /// Starts a transfer to `target`, or to the most preferred voter.
+    pub(crate) fn transfer(
+        &mut self,
+        ctx: &mut Context,
+        now: Instant,
+        target: Option<PeerId>,
+    ) -> Result<(), TransferError> {
+        self.leading().ok_or(TransferError::NotLeader)?;
+        if !self.may_transfer(now) {
+            return Err(TransferError::Busy);
+        }
+        self.note_who_keeps_up(ctx, now);
+        let successors = self.successors(ctx, now);
+        let target = match target {
+            None => best(successors).ok_or(TransferError::NoCandidate)?,
+            Some(peer) if self.configuration().new_voters().any(|it| it.peer == peer) => {
+                let named = successors.filter(|it| it.member.peer == peer);
+                best(named).ok_or(TransferError::Unavailable(peer))?
+            }
+            Some(peer) => return Err(TransferError::NotAVoter(peer)),
+        };
+        self.start_transfer(ctx, now, target);
+        Ok(())
+    }
+
+    fn may_transfer(&self, now: Instant) -> bool {
+        let leading = self.leading();
+        leading.is_some_and(|it| it.transfer.is_none() && now >= it.no_transfer_before)
+    }
+
+    fn successors(&self, ctx: &Context, now: Instant) -> impl Iterator<Item = Successor> {
+        self.configuration().new_voters().filter_map(move |voter| {
+            let progress = self.leading()?.progress.get(voter)?;
+            let is_eligible = self.is_reachable(ctx, now, voter)
                 && self.is_willing(ctx, voter)
                 // Messages about elections are not relayed.
                 && !ctx.relayed.contains_key(&voter.peer);
-            is_able.then_some((progress.matched, *voter))
-        });
-        if let Some((_, target)) = able.max()
-            && let Some(leading) = self.leading_mut()
-        {
+            // If only the logs were compared, two unhealthy voters could transfer the leadership to
+            // each other forever while a healthy one never leads.
+            let preference = match mutant!(self.config, TransferIgnoresPreference) {
+                true => LeadershipPreference::Normal,
+                false => ctx.peer(voter)?.preference,
+            };
+            is_eligible.then(|| Successor {
+                member: *voter,
+                reluctance: preference.reluctance(),
+                matched: progress.is_caught_up().then_some(progress.matched.0),
+            })
+        })
+    }
+
+    fn start_transfer(&mut self, ctx: &mut Context, now: Instant, target: Member) {
+        let until = now + self.config.election_timeout;
+        if let Some(leading) = self.leading_mut() {
             leading.transfer = Some(Transfer {
                 target,
                 until,

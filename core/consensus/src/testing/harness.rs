@@ -136,7 +136,7 @@ impl Harness {
             Input::Execute(call, command) => {
                 node.calls.insert(*call, command.clone());
             }
-            Input::ExecuteMany(first, commands) => {
+            Input::ExecuteMany(first, commands) | Input::ExecuteInTerm(_, first, commands) => {
                 let commands = commands.iter().flatten().map(Bytes::copy_from_slice);
                 node.calls.extend((first.0..).map(CallId).zip(commands));
             }

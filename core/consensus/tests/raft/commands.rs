@@ -16,8 +16,8 @@ use smalti_consensus::testing::{
     Access, Boot, Cluster, Expected, Harness, Image, List, Members, peer,
 };
 use smalti_consensus::{
-    CallId, Config, Index, Input, LeadershipPreference, LocalName, NodeName, RULES_RELEASE, ReadId,
-    Role, StorageClass,
+    CallId, CommandsBuilder, Config, Index, Input, LeadershipPreference, LocalName, NodeName,
+    RULES_RELEASE, ReadId, Role, StorageClass, Term,
 };
 
 use self::trace::{Detail, Trace};
@@ -136,9 +136,11 @@ impl Interpreter {
             "advance" => self.advance(&words),
             "execute" | "giveup" | "read" => self.calls(name, &words),
             "many" => self.many(&words),
-            "transfer" | "leave" | "depart" | "recover" | "stop?" => {
+            "transfer" => self.transfer(&words),
+            "prefer" => self.prefer(&words),
+            "interm" => self.execute_in_term(&words),
+            "leave" | "depart" | "recover" | "stop?" => {
                 let input = match name {
-                    "transfer" => Input::TransferLeadership,
                     "recover" => Input::Recover,
                     "depart" => Input::Depart,
                     "stop?" => Input::AskToStop,
@@ -468,6 +470,38 @@ impl Interpreter {
             });
         }
         self.input(node, inputs)
+    }
+
+    /// `transfer LEADER [TARGET]`
+    fn transfer(&mut self, words: &[&str]) -> Carried {
+        let (node, rest) = words.split_first().ok_or("who?")?;
+        let target = numbers(rest)?.first().map(|it| peer(*it));
+        self.input(number(node)?, [Input::TransferLeadership(target)])
+    }
+
+    /// `prefer NODE normal|reluctant|observer`
+    fn prefer(&mut self, words: &[&str]) -> Carried {
+        let preference = match words {
+            [_, "normal"] => LeadershipPreference::Normal,
+            [_, "reluctant"] => LeadershipPreference::Reluctant { factor: 100 },
+            [_, "observer"] => LeadershipPreference::Observer,
+            _ => return Err("prefer requires a node and a preference".to_owned()),
+        };
+        self.input(number(words[0])?, [Input::SetPreference(preference)])
+    }
+
+    /// `interm NODE COMMAND term=TERM`
+    fn execute_in_term(&mut self, words: &[&str]) -> Carried {
+        let ([node, command, _], Some(term)) = (words, value(words, "term")?) else {
+            return Err("interm requires a node, a command and a term".to_owned());
+        };
+        let mut commands = CommandsBuilder::default();
+        commands.push(command.as_bytes());
+        let calls = &mut self.cluster.hooks.calls;
+        calls.push(Bytes::copy_from_slice(command.as_bytes()));
+        let call = CallId(calls.len() as u64);
+        let input = Input::ExecuteInTerm(Term(term as u64), call, commands.take());
+        self.input(number(node)?, [input])
     }
 
     /// A command: its name, or after `name*len` so many bytes.

@@ -70,7 +70,9 @@ scripts! {
         a_live_leader_is_kept
         a_member_gives_way_only_once
         a_promoted_learner_votes_before_it_knows_of_it
+        a_transfer_can_name_its_target
         a_transfer_is_given_up_after_an_election_timeout
+        a_transfer_selects_the_most_preferred_voter
         a_vote_is_durable_before_it_is_sent
         a_vote_of_an_earlier_incarnation_is_not_counted
         a_vote_of_an_earlier_term_is_not_counted
@@ -112,6 +114,7 @@ scripts! {
         a_sole_voter_may_forget_a_joint_configuration
         a_voter_that_is_back_before_its_removal_stays
         an_even_set_is_completed_by_one
+        an_observer_at_run_time_gives_up_its_vote
         an_observer_never_votes
         an_observer_that_was_a_voter_is_replaced
         an_observer_with_the_longest_log_leads_until_another_has_it
@@ -224,6 +227,7 @@ scripts! {
         reordered_appends
     }
     sessions {
+        a_command_is_not_retried_after_its_term
         a_call_is_not_completed_by_another_command_at_its_index
         a_command_given_up_does_not_block_the_next
         a_command_of_a_crashed_node_is_applied_at_most_once

@@ -259,6 +259,18 @@ const CAUGHT: &[(Mutant, &str)] = &[
         "membership/leave_of_the_only_voter",
     ),
     (
+        Mutant::PreferenceNotAnnounced,
+        "election/a_transfer_selects_the_most_preferred_voter",
+    ),
+    (
+        Mutant::TransferIgnoresPreference,
+        "election/a_transfer_selects_the_most_preferred_voter",
+    ),
+    (
+        Mutant::CommandRetriedInLaterTerm,
+        "sessions/a_command_is_not_retried_after_its_term",
+    ),
+    (
         Mutant::SilentLeaderNotMissed,
         "election/a_leader_that_sleeps_is_missed_at_once",
     ),

@@ -5,7 +5,7 @@ use smalti_consensus::testing::{List, node_of};
 use smalti_consensus::{
     Append, AppendOutcome, AppendReply, Discarded, Entry, Event, Index, Inquiry, Kept, Member,
     Merge, Message, Outcome, Payload, Phase, Recovery, Rejection, Remains, Stalled, Status,
-    Summary, Vote, VoteRequest, Write,
+    Summary, TransferError, Vote, VoteRequest, Write,
 };
 
 use crate::names::{Names, name, position};
@@ -401,6 +401,15 @@ impl Names {
             Event::Committed(index) => format!("commits {index}"),
             Event::Restored(index) => format!("restores {index}"),
             Event::LeaveRefused(why) => format!("cannot leave: {why:?}"),
+            Event::TransferEnded(result) => match result {
+                Ok(leader) => format!("has transferred to {}", name(node_of(leader))),
+                Err(TransferError::NotAVoter(_)) => "cannot transfer: not a voter".to_owned(),
+                Err(TransferError::Unavailable(_)) => "cannot transfer: unavailable".to_owned(),
+                Err(TransferError::OtherElected(leader)) => {
+                    format!("cannot transfer: {} leads", name(node_of(leader)))
+                }
+                Err(error) => format!("cannot transfer: {error:?}"),
+            },
             Event::Voting(true) => "votes".to_owned(),
             Event::Voting(false) => "votes no longer".to_owned(),
             Event::Discarded(given_up) => {

@@ -6,6 +6,7 @@ use smalti_consensus::creation::GroupOutput;
 use tokio::sync::mpsc;
 
 use crate::groups::inbox::Event;
+use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
 /// Forwards each deletion to the group's `worker` once `gate` has admitted its author.
@@ -16,6 +17,7 @@ use crate::tickets::Gate;
 pub(super) async fn authorize(
     mut pending: Vec<(PeerId, Generation)>,
     gate: Gate,
+    tasks: Tasks,
     worker: mpsc::UnboundedSender<Event>,
 ) {
     let mut decisions = gate.decisions();
@@ -26,9 +28,11 @@ pub(super) async fn authorize(
             match gate.decision(&author) {
                 None => return true,
                 Some(true) => authorized.push((author, generation)),
-                Some(false) => tracing::warn!(
+                Some(false) => warn_limited!(
+                    tasks,
+                    group = %gate.name(),
                     peer = %author.short(),
-                    "ignored the deletion of a group by a peer without a valid ticket"
+                    "ignored a deletion by a peer without a valid ticket"
                 ),
             }
             false

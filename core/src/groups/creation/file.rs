@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::Creation;
 use crate::runtime::{Disk, Runtime, run_blocking};
 use crate::store::text_file;
-use crate::task::Tasks;
+use crate::task::{Tasks, warn_limited};
 
 const NAME: &str = "registrations";
 const LEN_MAX: u64 = 256 << 20;
@@ -29,7 +29,11 @@ pub(crate) async fn read(runtime: &dyn Runtime, disk: Option<Arc<dyn Disk>>) -> 
     match run_blocking(runtime, "read registrations", read).await {
         Some(Ok(stored)) => stored,
         Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(file = NAME, %error, "failed to read the group registrations; rebuilding them from other nodes");
+            tracing::warn!(
+                file = NAME,
+                %error,
+                "failed to read the group registrations; rebuilding them from other nodes"
+            );
             Stored::default()
         }
         _ => Stored::default(),
@@ -54,12 +58,19 @@ pub(super) fn save(
         match run_blocking(&**runtime, "write registrations", write).await {
             Some(Ok(())) => creation.input(Input::Saved),
             Some(Err(error)) => {
-                tracing::warn!(file = NAME, %error, "failed to save the group registrations; retrying");
+                warn_limited!(
+                    spawner,
+                    file = NAME,
+                    %error,
+                    "failed to save the group registrations; retrying"
+                );
                 let delay = runtime.sleep_until(runtime.now() + RETRY_INTERVAL, "retry a save");
-                spawner.clone().spawn("retry saving registrations", async move {
-                    delay.await;
-                    save(&spawner, disk, bytes, creation);
-                });
+                spawner
+                    .clone()
+                    .spawn("retry saving registrations", async move {
+                        delay.await;
+                        save(&spawner, disk, bytes, creation);
+                    });
             }
             None => {}
         }

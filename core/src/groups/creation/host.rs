@@ -182,7 +182,8 @@ impl Host {
             return;
         };
         if let (GroupOutput::Deleted(pending), Some(gate)) = (&output, &group.gate) {
-            let check = deletions::authorize(pending.clone(), gate.clone(), group.worker.clone());
+            let (tasks, worker) = (self.tasks.clone(), group.worker.clone());
+            let check = deletions::authorize(pending.clone(), gate.clone(), tasks, worker);
             let cancel = CancellationToken::new();
             group.checking = Some(cancel.clone().drop_guard());
             self.tasks.spawn("authorize deletion", async move {

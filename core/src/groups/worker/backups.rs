@@ -39,7 +39,7 @@ impl Backups {
             text_file::replace(&*disk, &file, &backup.to_bytes())?;
             let (group, directory) = (backup.name(), disk.describe());
             tracing::warn!(
-                group,
+                %group,
                 directory,
                 file,
                 "backed up state before replacing it"

@@ -302,7 +302,7 @@ fn search(
             Ok(nearby) => all = Some(nearby),
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
             Err(error) => {
-                tracing::warn!(%error, "nodes in the local network cannot be looked for: others find this one only where it is their bootstrap peer");
+                tracing::warn!(%error, "local discovery failed to start; set bootstrap peers");
             }
         }
     }

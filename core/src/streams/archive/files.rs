@@ -113,7 +113,11 @@ impl Files {
                 if chunk.find(file, end, len, Record::is_commit)?.is_some() {
                     log_corruption(&self.name, number, position..end);
                 } else if position > first {
-                    tracing::info!(history = %self.name, bytes = len - position, "discarding a torn write at the end of a history");
+                    tracing::info!(
+                        history = %self.name,
+                        bytes = len - position,
+                        "discarding a torn write at the end of a history"
+                    );
                     return Ok(position);
                 }
             }
@@ -189,7 +193,11 @@ impl Files {
             Ok(()) => self.index.set_last_len(last.len + marker.len() as u64),
             // The batch itself is durable, so the write has succeeded.
             Err(error) => {
-                tracing::warn!(history = %self.name, %error, "failed to write a commit marker; starting a new history file");
+                tracing::warn!(
+                    history = %self.name,
+                    %error,
+                    "failed to write a commit marker; starting a new history file"
+                );
                 self.is_suspect = true;
             }
         }
@@ -225,7 +233,11 @@ impl Files {
                 // Somebody has made room by hand.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
-                    tracing::warn!(history = %self.name, %error, "an old file of a history cannot be removed: it is tried again");
+                    tracing::warn!(
+                        history = %self.name,
+                        %error,
+                        "failed to remove an expired history file; retrying"
+                    );
                     return;
                 }
             }

@@ -28,6 +28,7 @@ use self::files::Files;
 pub(super) use self::reading::Reader;
 use super::fanout::Fanout;
 use crate::runtime::{Clock, Disk, Runtime, run_blocking};
+use crate::task::log_limit::LogLimit;
 use crate::watch;
 
 /// How long a message may be in memory alone, but for the time that the disk takes.
@@ -62,6 +63,7 @@ impl DataDir {
 /// The history of a producer on disk.
 pub(super) struct Archive {
     runtime: Arc<dyn Runtime>,
+    read_errors: Mutex<LogLimit>,
     disk: DataDir,
     name: String,
     limits: History,
@@ -110,6 +112,7 @@ impl Archive {
     ) -> Self {
         Self {
             runtime,
+            read_errors: Mutex::default(),
             disk,
             name,
             limits,
@@ -169,7 +172,14 @@ impl Archive {
                     return found;
                 }
                 Some((_, Err(error))) => {
-                    tracing::warn!(history = %self.name, %error, "a history cannot be read: it is tried again");
+                    let now = self.runtime.now();
+                    if self.read_errors.lock().ignore_poison().admit(now).is_some() {
+                        tracing::warn!(
+                            history = %self.name,
+                            %error,
+                            "failed to read a history; retrying"
+                        );
+                    }
                 }
                 None => {}
             }
@@ -204,12 +214,19 @@ impl Archive {
                 continue;
             };
             if !std::mem::replace(&mut is_failing, true) {
-                tracing::error!(history = %self.name, %error, "a history cannot be written: it is tried again every second, and messages wait in memory");
+                tracing::error!(
+                    history = %self.name,
+                    %error,
+                    "failed to write a history; buffering messages and retrying"
+                );
             }
             if writing.retire.is_cancelled()
                 && begun.since(*ended.get_or_insert(begun)) > FAREWELL_TIMEOUT
             {
-                tracing::error!(history = %self.name, "the producer has ended, and its last messages are not on disk");
+                tracing::error!(
+                    history = %self.name,
+                    "producer closed before its last messages were stored"
+                );
                 break;
             }
             self.pause().await;

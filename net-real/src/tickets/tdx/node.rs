@@ -130,7 +130,7 @@ fn attest(
             (made_at + lifetime).min(WallTime::default() + proved_until)
         }
         Err(why) => {
-            tracing::warn!(%why, "peers will not take this node's quote");
+            tracing::warn!(%why, "peers will reject this node's TDX quote");
             made_at + lifetime.min(LIFETIME_UNPROVED)
         }
     };

@@ -204,7 +204,10 @@ impl Tdx {
         match own_measurements() {
             Ok(own) => self.require(register, own.get(register)),
             Err(error) => {
-                tracing::warn!(%error, "this node's own measurements cannot be required of others: nobody is let in");
+                tracing::warn!(
+                    %error,
+                    "failed to read this node's TDX measurements; rejecting all peers"
+                );
                 self.own.required.remove(&register);
                 self.own.unknown.insert(register);
                 self

@@ -136,7 +136,7 @@ impl<S: StateMachine> GroupMachine<S> {
         }
     }
 
-    fn bonded_peers(&self) -> Vec<PeerId> {
+    pub(super) fn bonded_peers(&self) -> Vec<PeerId> {
         let ctx = &self.group.ctx;
         let peers = ctx.peers.keys().copied();
         peers.filter(|it| !ctx.relayed.contains_key(it)).collect()

@@ -215,7 +215,7 @@ fn what_only_writers_say_is_never_said_by_a_reader() {
     }
     case.input(Input::Read(ReadId(1)));
     case.input(Input::Recover);
-    case.input(Input::TransferLeadership);
+    case.input(Input::TransferLeadership(None));
     let later = case.advance(Duration::from_secs(60));
     said.extend(later.into_iter().map(|(_, output)| output));
     let mut kinds = 0;

@@ -32,7 +32,7 @@ fn a_leader_that_hands_over_waits_with_its_own_commands() {
     }
     cluster.execute(leader, 2);
     cluster.run(Duration::from_millis(1_500));
-    cluster.input(leader, Input::TransferLeadership);
+    cluster.input(leader, Input::TransferLeadership(None));
     // What is due again cannot be sent: time passes all the same.
     let deadline = |cluster: &Net| cluster.machine(leader).unwrap().poll_timeout().unwrap();
     for _ in 0..100 {

@@ -1,0 +1,109 @@
+//! Accepts this node's commands, and reports their outcomes.
+
+use std::collections::BTreeSet;
+
+use smalti_base::mutant;
+
+use super::GroupMachine;
+use crate::{CallId, Commands, Member, Outcome, Output, Rejection, StateMachine, Term};
+
+/// The pending calls that may be appended only in one term of this member's leadership.
+#[derive(Debug, Default)]
+pub(super) struct TermBound {
+    /// The leadership to which `calls` are bound. Terms restart in another generation, but the
+    /// member has another incarnation there.
+    leadership: Option<(Member, Term)>,
+    calls: BTreeSet<CallId>,
+    /// The calls whose term has ended, and whose outcome the log has not decided yet.
+    fenced: BTreeSet<CallId>,
+}
+
+impl TermBound {
+    /// Forgets the calls that have ended, and returns the outcome to report for them.
+    fn ended(&mut self, first: CallId, outcome: Outcome) -> Outcome {
+        if self.calls.is_empty() && self.fenced.is_empty() {
+            return outcome;
+        }
+        let is_fenced = self.fenced.contains(&first);
+        for call in (first.0..).take(outcome.count()).map(CallId) {
+            self.calls.remove(&call);
+            self.fenced.remove(&call);
+        }
+        match outcome {
+            Outcome::GivenUp if is_fenced => Outcome::Rejected(Rejection::NotLeader),
+            outcome => outcome,
+        }
+    }
+}
+
+impl<S: StateMachine> GroupMachine<S> {
+    pub(super) fn execute(&mut self, call: CallId, command: &[u8]) {
+        if !self.group.raft.may_write() {
+            self.reject(call, 1, &Rejection::ReadOnly);
+        } else if let Err(rejection) = self.client.execute(call, command) {
+            self.reject(call, 1, &rejection);
+        } else {
+            self.group.await_answer(self.now);
+        }
+    }
+
+    pub(super) fn execute_many(&mut self, first: CallId, commands: Commands) {
+        let count = commands.count();
+        if !self.group.raft.may_write() {
+            self.reject(first, count, &Rejection::ReadOnly);
+        } else if let Err(rejection) = self.client.execute_many(first, commands) {
+            self.reject(first, count, &rejection);
+        } else {
+            self.group.await_answer(self.now);
+        }
+    }
+
+    pub(super) fn execute_in_term(&mut self, term: Term, first: CallId, commands: Commands) {
+        self.fence_calls();
+        let count = commands.count();
+        if self.term_bound.leadership != Some((self.group.raft.me(), term)) {
+            self.reject(first, count, &Rejection::NotLeader);
+        } else if let Err(rejection) = self.client.execute_many(first, commands) {
+            self.reject(first, count, &rejection);
+        } else {
+            let calls = (first.0..).take(count as usize).map(CallId);
+            self.term_bound.calls.extend(calls);
+        }
+    }
+
+    /// Cancels the calls that are bound to a term which this member no longer leads. It must run
+    /// before any command is sent.
+    ///
+    /// The session would otherwise retry them at the next leader, after commands that the caller
+    /// did not know of. A cancelled call is retried as an empty placeholder. The log then decides
+    /// whether the original entry has survived, so the outcome is still exact.
+    pub(super) fn fence_calls(&mut self) {
+        let (raft, bound) = (&self.group.raft, &mut self.term_bound);
+        let leadership = raft.leading().map(|it| (raft.me(), it.term));
+        let has_changed = std::mem::replace(&mut bound.leadership, leadership) != leadership;
+        if !has_changed || mutant!(self.group.config, CommandRetriedInLaterTerm) {
+            return;
+        }
+        for call in std::mem::take(&mut bound.calls) {
+            bound.fenced.insert(call);
+            self.client.give_up(call);
+        }
+        self.complete_calls();
+    }
+
+    pub(super) fn complete_calls(&mut self) {
+        while let Some((first, outcome)) = self.client.poll_ended() {
+            let outcome = self.term_bound.ended(first, outcome);
+            let outputs = &mut self.group.ctx.outputs;
+            outputs.push_back(Output::Ended(first, outcome));
+        }
+    }
+
+    fn reject(&mut self, first: CallId, count: u32, why: &Rejection) {
+        for call in (first.0..).take(count as usize) {
+            let outcome = Outcome::Rejected(why.clone());
+            let outputs = &mut self.group.ctx.outputs;
+            outputs.push_back(Output::Ended(CallId(call), outcome));
+        }
+    }
+}
