@@ -25,6 +25,12 @@ pub struct BootstrapPeer {
 }
 
 impl BootstrapPeer {
+    /// Returns `true` if the peer has an IP address or a host name.
+    #[must_use]
+    pub const fn has_address(&self) -> bool {
+        !self.addresses.is_empty() || !self.hosts.is_empty()
+    }
+
     /// The peer, where its id is given.
     #[doc(hidden)]
     pub fn peer(&self) -> Option<PeerAddr> {
@@ -62,6 +68,13 @@ impl From<PeerAddr> for BootstrapPeer {
     }
 }
 
+impl From<PeerId> for BootstrapPeer {
+    /// Creates a bootstrap peer whose address is found using mDNS or the DHT.
+    fn from(id: PeerId) -> Self {
+        PeerAddr::from(id).into()
+    }
+}
+
 impl fmt::Display for BootstrapPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(peer) = self.peer() {
@@ -84,7 +97,7 @@ impl FromStr for BootstrapPeer {
             return text.parse().map(PeerAddr::into);
         }
         if let Ok(id) = text.parse::<PeerId>() {
-            return Ok(PeerAddr::new(id, []).into());
+            return Ok(id.into());
         }
         let (addresses, hosts) = parse_addresses(text)?;
         Ok(Self {

@@ -6,6 +6,7 @@
 //! like any other, so it outranks what the peer had said before.
 
 use std::collections::BTreeSet;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use im::OrdMap;
@@ -31,7 +32,10 @@ pub struct Catalog {
     sums: Sums,
 }
 
-/// What a node knows of one peer.
+/// A peer's catalog entry and the round-trip time (RTT) that this node has measured to the peer.
+///
+/// The `require` predicates of producers, consumers and callers receive this type. It dereferences
+/// to [`PeerEntry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerInfo<'a> {
@@ -41,6 +45,34 @@ pub struct PeerInfo<'a> {
     pub is_signed: bool,
     /// The smoothed round-trip time to it, where it has been measured.
     pub rtt: Option<Duration>,
+}
+
+impl PeerInfo<'_> {
+    /// Returns the smoothed RTT, or `None` if it has not been measured yet.
+    ///
+    /// By default, a node measures the RTT to each peer every 30 s, and less often if it has more
+    /// than 32 peers.
+    #[must_use]
+    pub const fn rtt(&self) -> Option<Duration> {
+        self.rtt
+    }
+
+    /// Returns `true` if the RTT is below `limit` or has not been measured yet.
+    ///
+    /// A predicate that uses this method accepts a new peer until the first measurement. To reject
+    /// unmeasured peers, use `peer.rtt().is_some_and(|rtt| rtt < limit)`.
+    #[must_use]
+    pub fn rtt_below(&self, limit: Duration) -> bool {
+        self.rtt.is_none_or(|rtt| rtt < limit)
+    }
+}
+
+impl Deref for PeerInfo<'_> {
+    type Target = PeerEntry;
+
+    fn deref(&self) -> &PeerEntry {
+        self.entry
+    }
 }
 
 /// An entry, and until when it counts.
@@ -160,18 +192,15 @@ impl Catalog {
         })
     }
 
-    /// Peers of which [`get`](Self::get) may give something else than `earlier` did, and few others. Takes time in
-    /// proportion to what was changed since, where `earlier` is a former state of this catalog.
+    /// Returns a superset of the peers whose [`info`](Self::info) differs from that in `earlier`.
+    /// If `earlier` is a previous state of this catalog, the cost is proportional to the changes.
     #[doc(hidden)]
     pub fn touched_since(&self, earlier: &Self) -> BTreeSet<PeerId> {
         let mut touched = BTreeSet::new();
         touched.extend(earlier.signed.diff(&self.signed).map(|item| peer_of(&item)));
         let unsigned = earlier.unsigned.diff(&self.unsigned);
         touched.extend(unsigned.map(|item| peer_of(&item)));
-        // Round-trip times change often, and mean something only where they hide peers.
-        if self.max_rtt.is_some() {
-            touched.extend(earlier.rtts.diff(&self.rtts).map(|item| peer_of(&item)));
-        }
+        touched.extend(earlier.rtts.diff(&self.rtts).map(|item| peer_of(&item)));
         touched
     }
 

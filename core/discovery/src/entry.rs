@@ -15,8 +15,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use smalti_base::id::{
-    Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey, Signature, StreamId, Tag,
-    is_valid_node_name,
+    Digest, FunctionId, GroupId, Incarnation, NetworkId, PeerId, SecretKey, Signature, StreamId,
+    Tag, is_valid_node_name,
 };
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
@@ -34,6 +34,8 @@ pub const TAGS_MAX: usize = 128;
 pub const STREAMS_MAX: usize = 192;
 /// The maximum number of functions that a node can announce in its entry.
 pub const FUNCTIONS_MAX: usize = 96;
+/// The number of the extension that maps a node's functions to the fingerprints of their types.
+pub const FUNCTIONS_EXTENSION: u16 = 4;
 /// The most groups that a node may be in.
 pub const GROUPS_MAX: usize = 512;
 /// The most extensions that an entry may carry.
@@ -246,6 +248,13 @@ impl PeerEntry {
     #[must_use]
     pub const fn streams(&self) -> &BTreeMap<StreamId, StreamInfo> {
         &self.content.streams
+    }
+
+    /// Returns the ids of the functions that the peer serves.
+    #[must_use]
+    pub fn functions(&self) -> BTreeSet<FunctionId> {
+        let functions: BTreeMap<FunctionId, Digest> = self.extension(FUNCTIONS_EXTENSION);
+        functions.into_keys().collect()
     }
 
     /// The groups that the peer is in.

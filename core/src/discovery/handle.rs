@@ -15,6 +15,7 @@ use smalti_discovery::{
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::catalog_watch::CatalogWatch;
+use super::predicate::PeerPredicate;
 use super::renewal::{self, RenewalError};
 use super::shared::LocalEntry;
 use super::wallet::{self, Audience, NotTaken, Wallet};
@@ -36,6 +37,8 @@ pub(super) struct Parts {
     pub(super) requests: mpsc::Sender<WorkerEvent>,
     pub(super) entry: LocalEntry,
     pub(super) catalog: watch::Receiver<Catalog>,
+    /// A copy of the catalog for which a new RTT measurement also counts as a change.
+    pub(super) catalog_with_rtts: watch::Receiver<Catalog>,
     pub(super) notices: broadcast::WeakSender<Event>,
     pub(super) clock: ClockNews,
     /// The node's tickets.
@@ -58,6 +61,13 @@ pub enum Error {
     /// The entry is not signed by its peer, or is out of bounds. Nothing has changed.
     #[error(transparent)]
     Entry(#[from] EntryError),
+    /// A peer was specified by its id alone, and this node does not know its address.
+    #[error(
+        "no address of peer {} is known; specify it as ID@HOST:PORT, or wait until the peer is \
+         in the catalog",
+        .0.short()
+    )]
+    NoAddress(PeerId),
     /// There is no room for another ticket. Nothing has changed.
     #[error(
         "a node has {TICKETS_MAX} tickets of one class at most, of {TICKET_BYTES_MAX} bytes together, and as many classes: remove some first"
@@ -102,6 +112,14 @@ impl Discovery {
         CatalogWatch::new(self.0.catalog.clone())
     }
 
+    /// Returns a watch that reports every change that can affect the result of `predicates`.
+    pub(crate) fn catalog_watch_for(&self, predicates: &[PeerPredicate]) -> CatalogWatch {
+        match predicates {
+            [] => self.catalog_watch(),
+            _ => CatalogWatch::new(self.0.catalog_with_rtts.clone()),
+        }
+    }
+
     /// What becomes known of peers from now on. See
     /// [`events_backlog`](crate::discovery::ConfigBuilder::with_events_backlog).
     #[must_use]
@@ -122,22 +140,50 @@ impl Discovery {
         entry.entry().clone()
     }
 
-    /// Joins the network through these peers too. Completes at once; the dialling goes on by itself.
+    /// Joins the network through one or more additional peers.
+    ///
+    /// Each peer is a [`PeerAddr`], or a [`PeerId`] whose address this node already knows. The
+    /// method does not wait for the connections. A failed connection is attempted up to 8 times.
     ///
     /// # Errors
-    /// [`Error::ShuttingDown`].
+    /// Returns [`Error::NoAddress`] for the first peer that has no known address. The other peers
+    /// are still dialled. Returns [`Error::ShuttingDown`] if the node is shutting down.
     pub async fn dial<M>(&self, peers: impl OneOrMany<PeerAddr, M>) -> Result<(), Error> {
         let mut list = Vec::new();
         peers.append_to(&mut list);
-        self.request(Command::Dial(list)).await
+        let (known, unknown): (Vec<_>, Vec<_>) =
+            list.into_iter().partition(|peer| self.has_address(peer));
+        self.request(Command::Dial(known)).await?;
+        match unknown.first() {
+            Some(peer) => Err(Error::NoAddress(peer.id)),
+            None => Ok(()),
+        }
     }
 
-    /// Exchanges catalogs with `peer`. When it completes, both have what the other had.
+    /// Exchanges catalogs with `peer`, and waits until both nodes have each other's entries.
+    ///
+    /// The peer is a [`PeerAddr`], or a [`PeerId`] whose address this node already knows.
     ///
     /// # Errors
-    /// [`Error`] where the peer cannot be reached or leaves off. What had come by then is kept.
+    /// Returns [`Error::NoAddress`] if the peer has no known address. Returns [`Error::Refused`] if
+    /// the peer is unreachable or the exchange is interrupted. Entries that were received before
+    /// the error remain in the catalog.
     pub async fn sync_with(&self, peer: impl Into<PeerAddr>) -> Result<(), Error> {
-        self.request(Command::SyncWith(peer.into())).await
+        let peer = peer.into();
+        if !self.has_address(&peer) {
+            return Err(Error::NoAddress(peer.id));
+        }
+        self.request(Command::SyncWith(peer)).await
+    }
+
+    /// Returns `true` if `peer` includes an address, or if this node knows how to reach it.
+    fn has_address(&self, peer: &PeerAddr) -> bool {
+        let book = self.0.connections.addresses();
+        !peer.addresses.is_empty()
+            || !peer.hosts.is_empty()
+            || self.catalog().get(&peer.id).is_some()
+            || !book.addresses(peer.id).is_empty()
+            || !book.hosts(peer.id).is_empty()
     }
 
     /// Adds tags to this node's entry.

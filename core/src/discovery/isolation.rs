@@ -20,6 +20,7 @@ pub(crate) fn warn_if_isolated(
 ) {
     let local = discovery.local_id();
     let others = bootstrap.iter().filter(|peer| peer.id != Some(local));
+    let has_address = others.clone().any(BootstrapPeer::has_address);
     let bootstrap: Vec<String> = others.map(ToString::to_string).collect();
     if bootstrap.is_empty() && !is_searching {
         return;
@@ -35,6 +36,12 @@ pub(crate) fn warn_if_isolated(
             tracing::warn!(
                 "no peer found after {WARN_AFTER:?}; set bootstrap peers if this network blocks \
                  discovery, or `no_auto_bootstrap` if this node is meant to run alone"
+            );
+        } else if !has_address {
+            tracing::warn!(
+                bootstrap = %bootstrap.join(" "),
+                "no peer found after {WARN_AFTER:?}; the bootstrap peers have no address, so \
+                 specify them as ID@HOST:PORT or enable the DHT"
             );
         } else {
             tracing::warn!(

@@ -8,6 +8,7 @@ mod isolation;
 pub(crate) mod known_peers;
 mod links;
 mod peer_condition;
+mod predicate;
 mod renewal;
 mod sessions;
 mod shared;
@@ -18,6 +19,7 @@ pub use catalog_watch::CatalogWatch;
 pub use handle::{Discovery, Error, Events};
 pub(crate) use isolation::warn_if_isolated;
 pub use peer_condition::PeerCondition;
+pub(crate) use predicate::{PeerPredicate, satisfies};
 pub use renewal::RenewalError;
 pub use smalti_base::wire::{HostAddr, PeerAddr};
 pub use smalti_discovery::{

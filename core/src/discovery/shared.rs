@@ -26,6 +26,8 @@ struct State {
     machine: Discovery,
     runtime: Arc<dyn Runtime>,
     published: watch::Sender<Catalog>,
+    /// A copy of the catalog for watchers that an RTT measurement must also wake.
+    published_with_rtts: watch::Sender<Catalog>,
     /// The latest time that was passed to the state machine.
     now: Instant,
 }
@@ -47,6 +49,7 @@ impl SharedMachine {
     pub(super) fn new(now: Instant, machine: Discovery, runtime: Arc<dyn Runtime>) -> Self {
         Self(Arc::new(Mutex::new(State {
             published: watch::Sender::new(machine.catalog().clone()),
+            published_with_rtts: watch::Sender::new(machine.catalog().clone()),
             machine,
             runtime,
             now,
@@ -61,13 +64,23 @@ impl SharedMachine {
         self.lock().published.subscribe()
     }
 
-    /// Publishes the current catalog, and wakes its watchers if `wakes` is set.
-    pub(super) fn publish(&self, wakes: bool) {
+    pub(super) fn catalog_with_rtts(&self) -> watch::Receiver<Catalog> {
+        self.lock().published_with_rtts.subscribe()
+    }
+
+    /// Publishes the current catalog. Wakes all watchers if `wakes` is set, and the watchers of
+    /// RTTs if `rtt_measured` is set.
+    pub(super) fn publish(&self, wakes: bool, rtt_measured: bool) {
         let state = self.lock();
-        state.published.send_if_modified(|catalog| {
-            catalog.clone_from(state.machine.catalog());
-            wakes
-        });
+        for (sender, wakes) in [
+            (&state.published, wakes),
+            (&state.published_with_rtts, wakes || rtt_measured),
+        ] {
+            sender.send_if_modified(|catalog| {
+                catalog.clone_from(state.machine.catalog());
+                wakes
+            });
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -116,6 +129,7 @@ impl LocalEntry {
         // Other entries are published by the worker, after it has recorded their addresses.
         let copy = |catalog: &mut Catalog| catalog.copy_local_from(state.machine.catalog());
         state.published.send_if_modified(copy);
+        state.published_with_rtts.send_if_modified(copy);
         Ok(())
     }
 }

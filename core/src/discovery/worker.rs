@@ -127,6 +127,7 @@ pub(crate) fn start(
         requests: 0,
         catalog,
         catalog_changed: None,
+        rtt_measured: false,
         notices,
         clock: clock.clone(),
         left: false,
@@ -138,6 +139,7 @@ pub(crate) fn start(
         requests: events,
         entry: machine.local_entry(),
         catalog: watched,
+        catalog_with_rtts: machine.catalog_with_rtts(),
         notices: listening,
         clock,
         wallet: Wallet::new(runtime.seed("tickets of this run")),
@@ -192,6 +194,8 @@ struct Worker {
     catalog: watch::Receiver<Catalog>,
     /// Whether the catalog is another one, and whether more than dates of entries is different.
     catalog_changed: Option<bool>,
+    /// Whether an RTT was measured in this turn.
+    rtt_measured: bool,
     notices: broadcast::Sender<machine::Event>,
     clock: ClockNews,
     left: bool,
@@ -237,7 +241,10 @@ impl Host for Worker {
                 .sessions
                 .close(session)
                 .then_some(Input::SyncClosed { session, cause }),
-            Event::Rtt { peer, sample } => Some(Input::Rtt { peer, sample }),
+            Event::Rtt { peer, sample } => {
+                self.rtt_measured |= sample.is_some();
+                Some(Input::Rtt { peer, sample })
+            }
             Event::LocalChanged => None,
             Event::Request { command, reply } => {
                 if let Command::Dial(peers) = &command {
@@ -294,7 +301,7 @@ impl Host for Worker {
     fn end_turn(&mut self, machine: &SharedMachine) -> ControlFlow<()> {
         if let Some(content) = self.catalog_changed.take() {
             // Dates alone wake nobody: in a network of thousands some entry is renewed all the time.
-            machine.publish(content);
+            machine.publish(content, std::mem::take(&mut self.rtt_measured));
         }
         // Reply after publishing the catalog, so that a caller observes its own change.
         for (request, result) in self.completed.drain(..) {

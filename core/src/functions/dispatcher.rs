@@ -139,13 +139,13 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     /// Returns a builder for a [`Dispatcher`], which distributes calls to the handlers as jobs.
     pub fn dispatcher(self) -> DispatcherBuilder<Q, R, E>
     where
-        E: fmt::Display,
+        E: fmt::Debug,
     {
         DispatcherBuilder::new(self)
     }
 }
 
-impl<Q: Datum, R: Datum, E: Datum + fmt::Display> DispatcherBuilder<Q, R, E> {
+impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     fn new(caller: CallerBuilder<Q, R, E>) -> Self {
         let tasks = caller.tasks();
         Self {

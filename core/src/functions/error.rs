@@ -68,7 +68,8 @@ impl<E> From<Unsendable> for CallError<E> {
 pub enum CallError<E> {
     /// The function has run, and gives this error.
     ///
-    /// The value is what the handler returned. `Display` escapes and truncates its text.
+    /// `Display` prints the value's `Debug` representation, escaped and truncated. `CallError<E>`
+    /// therefore implements `Error` for every `E` that implements `Debug`, including `()`.
     Application(E),
     /// No handler was reachable before the timeout. If the caller requires a ticket, only handlers
     /// with a valid ticket count. The function has not run.
@@ -99,11 +100,14 @@ pub enum CallError<E> {
     ShuttingDown,
 }
 
-impl<E: fmt::Display> fmt::Display for CallError<E> {
+impl<E: fmt::Debug> fmt::Display for CallError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // The error comes from a peer, and callers commonly log it.
-            Self::Application(error) => f.write_str(&text::escape(&error.to_string())),
+            Self::Application(error) => {
+                let error = text::escape(&format!("{error:?}"));
+                write!(f, "the function returned an error: {error}")
+            }
             Self::Unavailable => f.write_str("no node that serves the function can be reached"),
             Self::Rejected(refusal) => write!(f, "the call is refused: {refusal}"),
             Self::Busy => f.write_str("all handlers are busy"),
@@ -171,7 +175,7 @@ mod tests {
     #[test]
     fn text_from_the_handler_is_escaped() {
         let undecodable = CallError::Decode(DecodeError::custom("a\nb"));
-        for error in [CallError::Application("a\nb"), undecodable] {
+        for error in [CallError::Application(format_args!("a\nb")), undecodable] {
             assert!(error.to_string().ends_with(r"a\nb"), "{error}");
         }
     }

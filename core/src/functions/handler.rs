@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
@@ -13,6 +14,7 @@ use super::call;
 use super::error::HandlerError;
 use super::handle::Functions;
 use super::serving::{CallContext, Server, Settings};
+use super::stats::{Counters, HandlerStats};
 use crate::tickets::{TicketValidator, Validators};
 
 /// A handle that serves a function until it is dropped.
@@ -24,6 +26,7 @@ pub struct Handler {
     functions: Functions,
     function: FunctionId,
     generation: u64,
+    counters: Arc<Counters>,
 }
 
 impl Handler {
@@ -31,6 +34,12 @@ impl Handler {
     #[must_use]
     pub const fn function(&self) -> FunctionId {
         self.function
+    }
+
+    /// Returns a snapshot of this handler's call counters.
+    #[must_use]
+    pub fn stats(&self) -> HandlerStats {
+        self.counters.read()
     }
 }
 
@@ -146,11 +155,13 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         };
         let server = Server::new(&functions, function, settings, gate, run);
         let schema = call::schema::<Q, R, E>();
+        let counters = server.counters.clone();
         let generation = functions.enter(function, schema, server)?;
         Ok(Handler {
             functions,
             function,
             generation,
+            counters,
         })
     }
 }

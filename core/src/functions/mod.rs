@@ -8,6 +8,7 @@
 // | `declare` | functions that are declared once and used by name |
 // | `handler` | how a function is served |
 // | `serving` | one call at its handler: whether there is room, its deadline, its replies |
+// | `stats` | the call counters of a handler |
 // | `caller` | how functions are called, and when a call is tried again |
 // | `attempt` | one attempt of a call |
 // | `dispatcher` | hands out jobs, each to one worker at a time |
@@ -23,6 +24,7 @@ mod error;
 mod handle;
 mod handler;
 mod serving;
+mod stats;
 
 pub(crate) use call::Calls;
 pub use caller::{Caller, CallerBuilder, Condition, Replies, When};
@@ -33,6 +35,7 @@ pub(crate) use handle::{Foundation, start};
 pub use handler::{Handler, HandlerBuilder};
 pub use serving::CallContext;
 pub use smalti_messaging::functions::{Key, PAYLOAD_LEN_MAX, Refusal};
+pub use stats::HandlerStats;
 
 pub use crate::admin::inspection::FunctionReport;
 pub use crate::task::stopped::Stopped;

@@ -25,6 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::call;
 use super::call::{Awaited, Calls, Incoming, Said, Serve, end, refuse};
 use super::handle::Functions;
+use super::stats::Counters;
 use crate::connections::Permit;
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::meters::{FunctionMeter, Served};
@@ -107,6 +108,7 @@ pub(super) struct Server<Q, F> {
     /// Of all handlers that the node has had for the function.
     outcomes: Arc<Mutex<Outcomes<Awaited>>>,
     meter: Arc<FunctionMeter>,
+    pub(super) counters: Arc<Counters>,
     request: PhantomData<fn(Q)>,
 }
 
@@ -154,6 +156,7 @@ where
                 .0
                 .meters
                 .open((function, Served::Here), &function.label()),
+            counters: Arc::default(),
             request: PhantomData,
         })
     }
@@ -187,6 +190,7 @@ where
             Some(Ok(Some(taken))) => taken,
             Some(Err(refusal)) => {
                 self.meter.refuse();
+                self.counters.refuse();
                 drop(receiver);
                 return refuse(sender, refusal, &self.tasks).await;
             }
@@ -360,6 +364,7 @@ where
     ) -> Result<bool, Panic> {
         let deadline = call.deadline;
         let mut replies = pin!(replies);
+        let mut inflight = Some(self.counters.start());
         let mut is_wanted = true;
         while is_wanted || self.settings.runs_to_end {
             let reply = if is_wanted {
@@ -391,6 +396,9 @@ where
                 },
             };
             let is_last = said.message != Message::Item;
+            if let Some(inflight) = inflight.take_if(|_| is_last) {
+                inflight.finish(said.message != Message::NoReply);
+            }
             if is_wanted {
                 let until = match is_last {
                     true => deadline.min(self.now() + transfer_timeout(said.len())),
@@ -468,6 +476,7 @@ where
         decided: &watch::Sender<Option<Said>>,
     ) -> Option<Panic> {
         let begun = self.now();
+        let inflight = self.counters.start();
         let mut replies = pin!(self.replies(request, context));
         let reply = self.by(begun + CALL_TIME_MAX, replies.next()).await;
         let now = self.now();
@@ -478,6 +487,7 @@ where
             Some(Err(panic)) => (Said::NO_REPLY, Some(panic)),
             None => (Said::NO_REPLY, None),
         };
+        inflight.finish(outcome.message != Message::NoReply);
         let len = outcome.len();
         decided.send_replace(Some(outcome));
         self.outcomes(|it| it.done(now, call, len));

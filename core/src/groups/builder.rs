@@ -28,7 +28,11 @@ pub struct GroupBuilder<M: StateMachine> {
 }
 
 impl Groups {
-    /// Returns a builder that joins the group with this key.
+    /// Returns a builder that joins the group identified by `key`.
+    ///
+    /// The group id does not depend on the state machine, the storage or the ticket validators.
+    /// All members must use the same state machine and kind of storage, so use a separate key for
+    /// each state machine.
     pub fn with_key(&self, key: impl Into<GroupKey>) -> GroupBuilder<NoOp> {
         let key = key.into();
         GroupBuilder {

@@ -25,7 +25,14 @@ pub enum JoinError {
     #[error("the group key or the write key is empty; generate one with `smalti secret`")]
     EmptyKey,
     /// This node still has a handle of the group, or another join of the group is in progress.
-    #[error("this node is in group {} already: clone its handle, or leave it first", .0.short())]
+    ///
+    /// The group id does not depend on the state machine, so this error also occurs if two state
+    /// machines use the same key.
+    #[error(
+        "this node is in group {} already; clone its handle or leave it first. The group id does \
+         not depend on the state machine, so use a separate key for each state machine",
+        .0.short()
+    )]
     AlreadyJoined(GroupId),
     /// Durable storage was asked for, and the node has no data directory.
     #[error(

@@ -86,9 +86,17 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Names what commands do: a command that does something else than before needs a new one. New commands, and new fields of
-    /// commands and of the state, do not. A machine with another signature is in another group: the node takes no part in the
-    /// present one, [says so](super::Waiting::Differs), and does not restore what that one has stored.
+    /// Returns an id for the semantics of this state machine's commands.
+    ///
+    /// Change the signature if an existing command changes its effect. Adding a command, or a field
+    /// of a command or of the state, does not require a new signature.
+    ///
+    /// The signature is not part of the group id, which is derived from the group's keys. A node
+    /// whose signature differs from the group's does not form a second group. It stays offline,
+    /// reports [`Waiting::Differs`](super::Waiting::Differs), and does not restore the group's
+    /// stored state. Joining twice with one key on the same node fails with
+    /// [`JoinError::AlreadyJoined`](super::JoinError::AlreadyJoined). Use a separate
+    /// [`GroupKey`](crate::GroupKey) for each state machine.
     fn signature(&self) -> UniqueId;
 
     /// Applies a command, and gives its output.

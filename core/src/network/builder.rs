@@ -189,6 +189,9 @@ impl NetworkBuilder {
     /// three nodes, or one DNS name that resolves to all nodes. An entry may name this node itself,
     /// and may omit the id if the network has a [secret](Self::with_network_secret). See
     /// [`BootstrapPeer`] for the format.
+    ///
+    /// If an entry is a bare `PeerId`, the node looks up its address using mDNS and, if enabled,
+    /// the [DHT](Self::with_dht). It logs a warning if it has found no peer after 10 s.
     pub fn with_bootstrap<M>(mut self, peers: impl OneOrMany<BootstrapPeer, M>) -> Self {
         self.discovery = self.discovery.with_bootstrap(peers);
         self

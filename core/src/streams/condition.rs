@@ -15,9 +15,6 @@ use crate::discovery::PeerCondition;
 use crate::task::stopped::Stopped;
 use crate::task::watched::{Edge, Watched};
 
-/// Says of a peer whether it counts.
-pub(super) type Predicate = Arc<dyn Fn(&PeerEntry) -> bool + Send + Sync>;
-
 /// A requirement on the peers that are subscribed at the other end of a stream.
 pub type Subscribers = PeerCondition;
 

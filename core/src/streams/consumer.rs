@@ -13,7 +13,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, PeerId, StreamId, Tag};
 use smalti_base::time::WallTime;
-use smalti_discovery::{OneOrMany, PeerEntry};
+use smalti_discovery::{OneOrMany, PeerEntry, PeerInfo};
 use smalti_messaging::datum::{Datum, decode_by};
 use smalti_messaging::streams::consumer::{Config, Event, Machine};
 use smalti_messaging::streams::history::{Position, Start};
@@ -22,13 +22,14 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::Capacity;
-use super::condition::{Predicate, Subscribers, When};
+use super::condition::{Subscribers, When};
 use super::consumer_worker;
 use super::error::{ConsumerError, TryRecvError};
 use super::handle::{Streams, name};
 use super::inbox::{Delivery, Inbox};
 use super::preference::Preference;
 use super::roster::{Roster, Stats};
+use crate::discovery::PeerPredicate;
 use crate::meters::Direction;
 use crate::runtime::Runtime;
 use crate::task::Tasks;
@@ -309,7 +310,7 @@ pub struct ConsumerBuilder<D> {
 struct ConsumerSettings {
     stream: Option<StreamId>,
     capacity: Capacity,
-    predicates: Vec<Predicate>,
+    predicates: Vec<PeerPredicate>,
     validators: Validators,
     preferences: Vec<Preference>,
     criteria: Option<Criteria>,
@@ -342,11 +343,14 @@ impl<D: Datum> ConsumerBuilder<D> {
         self
     }
 
-    /// Subscribes only to producers whose node `predicate` accepts, besides the predicates given before. It is
-    /// asked again when the catalog changes.
+    /// Subscribes only to producers whose node satisfies `predicate` and all previously added
+    /// predicates.
+    ///
+    /// The predicate is evaluated again whenever the node's catalog entry or round-trip time
+    /// changes.
     pub fn require(
         mut self,
-        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
+        predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.settings.predicates.push(Arc::new(predicate));
         self
@@ -355,7 +359,7 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// The same as [`require`](Self::require).
     pub fn subscribe_if(
         self,
-        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
+        predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.require(predicate)
     }

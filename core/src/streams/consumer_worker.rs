@@ -14,7 +14,7 @@ use smalti_messaging::streams::{Beginning, Subscribe, consumer as machine};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::condition::{Predicate, Subscribers};
+use super::condition::Subscribers;
 use super::inbox::Inbox;
 use super::preference;
 use super::preference::Preference;
@@ -23,7 +23,7 @@ use super::roster::{Counters, Line, Roster, SubscriptionState, entry};
 use super::shared::stop_reason;
 use super::subscription::{Event, Subscription};
 use crate::connections::Connections;
-use crate::discovery::{CatalogWatch, Discovery};
+use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::runtime::Clock;
 use crate::task::Tasks;
@@ -39,7 +39,7 @@ pub(super) struct Start {
     pub(super) subscribe: Subscribe,
     pub(super) fit: fn(&Schema) -> Fit,
     pub(super) machine: Machine,
-    pub(super) predicates: Vec<Predicate>,
+    pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
     pub(super) preferences: Vec<Preference>,
     pub(super) online_when: Subscribers,
@@ -56,7 +56,7 @@ pub(super) struct Start {
 /// Starts the worker.
 pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discovery, start: Start) {
     let (events, queue) = mpsc::channel(EVENTS_MAX);
-    let catalog = discovery.catalog_watch();
+    let catalog = discovery.catalog_watch_for(&start.predicates);
     tasks.spawn(
         "watch for a consumer",
         watch(start.close, catalog, events.clone()),
@@ -131,7 +131,7 @@ struct Worker {
     discovery: Discovery,
     subscribe: Subscribe,
     fit: fn(&Schema) -> Fit,
-    predicates: Vec<Predicate>,
+    predicates: Vec<PeerPredicate>,
     gate: Option<Gate>,
     /// What the gate had decided when the machine was told last.
     decisions: Decisions,
@@ -322,7 +322,7 @@ impl Worker {
         Some(Candidate {
             peer: *peer,
             version: entry.version(),
-            accepted: self.predicates.iter().all(|predicate| predicate(entry))
+            accepted: satisfies(&self.catalog, peer, &self.predicates)
                 && self.gate.as_ref().is_none_or(|gate| gate.admits(peer)),
             cost: preference::cost(&self.preferences, entry, self.catalog.rtt(peer)),
         })

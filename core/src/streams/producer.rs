@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_sink::Sink;
 use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::schema::Schema;
-use smalti_discovery::{LocalChange, PeerEntry, STREAMS_MAX, StreamInfo};
+use smalti_discovery::{LocalChange, PeerInfo, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::{History, MessageType};
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::archive::{DataDir, Writing};
 use super::capacity::Capacity;
-use super::condition::{Predicate, Subscribers, When};
+use super::condition::{Subscribers, When};
 use super::error::{NotSynced, SendError, TrySendError};
 use super::fanout::PushError;
 use super::folding::{Fold, Folding};
@@ -31,7 +31,7 @@ use super::roster::Stats;
 use super::shared::{Core, Handle, Queue, selects};
 use super::undelivered::UndeliveredSink;
 use super::{producer_worker, undelivered};
-use crate::discovery::Error as DiscoveryError;
+use crate::discovery::{Error as DiscoveryError, PeerPredicate};
 use crate::meters::Direction;
 use crate::runtime::Clock;
 use crate::task::events::{BACKLOG, Events};
@@ -300,7 +300,7 @@ pub struct ProducerBuilder<D> {
 struct ProducerSettings<D> {
     stream: Option<StreamId>,
     capacity: Capacity,
-    predicates: Vec<Predicate>,
+    predicates: Vec<PeerPredicate>,
     validators: Validators,
     /// What was asked for; where that is nothing, it depends on the rest.
     online_when: Option<Subscribers>,
@@ -334,18 +334,23 @@ impl<D: Datum> ProducerBuilder<D> {
         self
     }
 
-    /// Accepts only consumers whose node `predicate` accepts, besides the predicates given before. It is asked again
-    /// when the node's entry in the catalog changes; a node that is not in the catalog is refused until it is.
+    /// Accepts only consumers whose node satisfies `predicate` and all previously added predicates.
+    ///
+    /// The predicate is evaluated again whenever the node's catalog entry or round-trip time
+    /// changes. A node is rejected while it is not in the catalog.
     pub fn require(
         mut self,
-        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
+        predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.settings.predicates.push(Arc::new(predicate));
         self
     }
 
     /// The same as [`require`](Self::require).
-    pub fn accept_if(self, predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static) -> Self {
+    pub fn accept_if(
+        self,
+        predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
+    ) -> Self {
         self.require(predicate)
     }
 

@@ -16,13 +16,13 @@ use smalti_messaging::streams::{
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
-use super::condition::{Predicate, Subscribers};
+use super::condition::Subscribers;
 use super::handle::Streams;
 use super::request::{Event, Request};
 use super::roster::{Counters, Key, Line, Roster, SubscriptionState, entry};
 use super::shared::{Core, stop_reason};
 use super::writer::{End, Grant, Verdict, serve, wait};
-use crate::discovery::{CatalogWatch, Discovery};
+use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::runtime::Clock;
 use crate::task::driver::{Host, drive};
@@ -39,7 +39,7 @@ pub(super) struct Start {
     pub(super) core: Arc<Core>,
     pub(super) notices: broadcast::Sender<machine::Event>,
     pub(super) machine: Machine,
-    pub(super) predicates: Vec<Predicate>,
+    pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
     pub(super) online_when: Subscribers,
     /// Tells this producer from a later one of the same stream.
@@ -64,7 +64,11 @@ pub(super) fn start(tasks: &Tasks, discovery: &Discovery, start: Start) -> mpsc:
     } = start;
     tasks.spawn(
         "watch for a producer",
-        watch(core.clone(), discovery.catalog_watch(), events.clone()),
+        watch(
+            core.clone(),
+            discovery.catalog_watch_for(&predicates),
+            events.clone(),
+        ),
     );
     if let Some(gate) = &gate {
         let (mut decisions, events) = (gate.decisions(), events.clone());
@@ -157,7 +161,7 @@ struct Worker {
     streams: Streams,
     meter: Arc<StreamMeter>,
     generation: u64,
-    predicates: Vec<Predicate>,
+    predicates: Vec<PeerPredicate>,
     gate: Option<Gate>,
     online_when: Subscribers,
     catalog: Catalog,
@@ -391,11 +395,7 @@ impl Worker {
         if self.gate.as_ref().is_some_and(|gate| !gate.admits(peer)) {
             return false;
         }
-        if self.predicates.is_empty() {
-            return true;
-        }
-        let entry = self.catalog.get(peer);
-        entry.is_some_and(|entry| self.predicates.iter().all(|predicate| predicate(entry)))
+        self.predicates.is_empty() || satisfies(&self.catalog, peer, &self.predicates)
     }
 
     fn accept(&mut self, id: SubscriptionId, instance: UniqueId) {

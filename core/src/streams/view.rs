@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
-use smalti_discovery::PeerEntry;
+use smalti_discovery::PeerInfo;
 use smalti_messaging::datum::{Datum, decode_by};
 use smalti_messaging::streams::consumer::Event;
 use tokio::sync::broadcast;
@@ -161,7 +161,7 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
     /// Follows only producers whose node `predicate` accepts. See [`ConsumerBuilder::require`].
     pub fn require(
         mut self,
-        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
+        predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.consumer = self.consumer.require(predicate);
         self

@@ -21,7 +21,7 @@ pub(crate) use gate::{Decisions, Gate, Gates, Validators, changes, while_admitte
 pub use smalti_discovery::tickets::{
     Expiration, TICKET_BYTES_MAX, TICKETS_MAX, Ticket, TicketClass,
 };
-pub use validator::{Holder, InvalidTicket, TicketValidator};
+pub use validator::{Holder, InvalidTicket, TicketPredicate, TicketValidator};
 pub(crate) use worker::start;
 
 pub use crate::discovery::RenewalError;

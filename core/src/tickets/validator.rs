@@ -1,6 +1,7 @@
 //! The application's part: whether a ticket is good.
 
 use std::borrow::Cow;
+use std::fmt;
 use std::ops::Deref;
 
 use smalti_base::text;
@@ -52,6 +53,61 @@ pub trait TicketValidator: Send + Sync + 'static {
     /// Changes whenever tickets are to be judged anew, as by other keys. Default: never.
     fn key_changes(&self) -> Option<watch::Receiver<u64>> {
         None
+    }
+}
+
+/// A [`TicketValidator`] that accepts the tickets for which a closure returns `true`.
+///
+/// The closure receives the bytes of a ticket and its [`Holder`], which dereferences to the
+/// holder's catalog entry. It is evaluated at the same times as [`TicketValidator::validate`]. An
+/// accepted ticket never expires, so implement the trait if tickets have a limited lifetime.
+///
+/// # Examples
+/// ```
+/// use smalti_core::tickets::TicketPredicate;
+/// use smalti_core::unique_id;
+///
+/// # fn example(network: smalti_core::Network) {
+/// let invited = TicketPredicate::new(unique_id!("invitation"), |ticket, _holder| {
+///     ticket == b"open sesame"
+/// });
+/// let producer = network.streams().producer::<String>().require_ticket(invited).build();
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct TicketPredicate<F> {
+    class: TicketClass,
+    predicate: F,
+}
+
+impl<F: Fn(&[u8], &Holder<'_>) -> bool> TicketPredicate<F> {
+    /// Creates a validator for tickets of `class`.
+    pub const fn new(class: TicketClass, predicate: F) -> Self {
+        Self { class, predicate }
+    }
+}
+
+impl<F> TicketValidator for TicketPredicate<F>
+where
+    F: Fn(&[u8], &Holder<'_>) -> bool + Send + Sync + 'static,
+{
+    fn class(&self) -> TicketClass {
+        self.class
+    }
+
+    fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
+        match (self.predicate)(ticket, holder) {
+            true => Ok(Expiration::Never),
+            false => Err(InvalidTicket::new("the predicate rejected the ticket")),
+        }
+    }
+}
+
+impl<F> fmt::Debug for TicketPredicate<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TicketPredicate")
+            .field("class", &self.class)
+            .finish_non_exhaustive()
     }
 }
 

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair,
+    self, EcdsaKeyPair, EcdsaSigningAlgorithm, EcdsaVerificationAlgorithm, KeyPair,
     UnparsedPublicKey,
 };
 use rustls::pki_types::pem::PemObject;
@@ -17,16 +17,42 @@ use smalti_base::id::{PeerId, SecretKey, Signature};
 use smalti_base::sync::IgnorePoison;
 use smalti_core::watch;
 
+use super::rsa;
 use crate::quic_runtime::random_bytes;
 
-/// The shortest secret of HS256, in bytes (RFC 7518, section 3.2).
-const SECRET_LEN_MIN: usize = 32;
+/// The parameters of an ECDSA algorithm.
+struct Curve {
+    algorithm: Algorithm,
+    signing: &'static EcdsaSigningAlgorithm,
+    verification: &'static EcdsaVerificationAlgorithm,
+    /// The length of an uncompressed point, in bytes.
+    point_len: usize,
+    /// The DER bytes that precede the point in a `SubjectPublicKeyInfo` (RFC 5480).
+    prefix: &'static [u8],
+}
 
-/// What stands before a P-256 public key in its usual form (RFC 5480).
-const P256_PREFIX: &[u8] = &[
-    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
-    0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
-];
+static P256: Curve = Curve {
+    algorithm: Algorithm::Es256,
+    signing: &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
+    verification: &signature::ECDSA_P256_SHA256_FIXED,
+    point_len: 65,
+    prefix: &[
+        0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08,
+        0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
+    ],
+};
+
+static P384: Curve = Curve {
+    algorithm: Algorithm::Es384,
+    signing: &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
+    verification: &signature::ECDSA_P384_SHA384_FIXED,
+    point_len: 97,
+    prefix: &[
+        0x30, 0x76, 0x30, 0x10, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x05,
+        0x2b, 0x81, 0x04, 0x00, 0x22, 0x03, 0x62, 0x00,
+    ],
+};
+
 /// What stands before an Ed25519 public key (RFC 8410).
 const ED25519_PREFIX: &[u8] = &[
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
@@ -36,14 +62,22 @@ const ED25519_PRIVATE_PREFIX: &[u8] = &[
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// How tokens are signed.
+/// An algorithm with which a [`SigningKey`] signs tokens.
+///
+/// A [`VerifyingKey`] additionally supports [RS256](VerifyingKey::rs256).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Algorithm {
-    /// By a secret that those who check have too, and could issue tokens with.
+    /// HMAC with SHA-256. Every node that verifies tokens can also issue them.
     Hs256,
-    /// By a key on the curve P-256.
+    /// HMAC with SHA-384. Every node that verifies tokens can also issue them.
+    Hs384,
+    /// HMAC with SHA-512. Every node that verifies tokens can also issue them.
+    Hs512,
+    /// ECDSA on the curve P-256 with SHA-256.
     Es256,
+    /// ECDSA on the curve P-384 with SHA-384.
+    Es384,
     /// By an Ed25519 key.
     EdDsa,
 }
@@ -54,7 +88,10 @@ impl Algorithm {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Hs256 => "HS256",
+            Self::Hs384 => "HS384",
+            Self::Hs512 => "HS512",
             Self::Es256 => "ES256",
+            Self::Es384 => "ES384",
             Self::EdDsa => "EdDSA",
         }
     }
@@ -64,11 +101,16 @@ impl Algorithm {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// The secret can be guessed.
-    #[error("the secret has {0} bytes; it takes {SECRET_LEN_MIN}")]
-    ShortSecret(usize),
-    /// The text or the bytes are no key.
-    #[error("this is not a key for ES256 or EdDSA: {0}")]
+    /// An HMAC secret is shorter than the output of the hash function (RFC 7518, section 3.2).
+    #[error("the secret has {len} bytes, but the algorithm requires at least {min}")]
+    ShortSecret {
+        /// The length of the secret, in bytes.
+        len: usize,
+        /// The minimum length, in bytes.
+        min: usize,
+    },
+    /// The input is not a key of a supported type and size.
+    #[error("invalid key: {0}")]
     Malformed(String),
 }
 
@@ -92,20 +134,19 @@ pub struct VerifyingKey {
     id: Option<String>,
     algorithm: String,
     checks: Arc<Checks>,
-    /// Empty where it is secret.
-    public: Vec<u8>,
+    /// The key as a DER `SubjectPublicKeyInfo`, or `None` for HMAC and custom keys.
+    pub(super) der: Option<Vec<u8>>,
 }
 
 impl VerifyingKey {
-    fn new(
-        algorithm: Algorithm,
-        public: &[u8],
+    fn public(
+        algorithm: &str,
+        der: Vec<u8>,
         checks: impl Fn(&[u8], &[u8]) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let key = Self::custom(algorithm.name(), checks);
         Self {
-            public: public.to_vec(),
-            ..key
+            der: Some(der),
+            ..Self::custom(algorithm, checks)
         }
     }
 
@@ -120,30 +161,73 @@ impl VerifyingKey {
             id: None,
             algorithm: algorithm.into(),
             checks: Arc::new(checks),
-            public: Vec::new(),
+            der: None,
         }
     }
 
-    /// A secret for HS256. Anybody who has it can issue tokens.
+    /// Creates an HS256 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// [`KeyError::ShortSecret`].
+    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 32 bytes.
     pub fn hs256(secret: &[u8]) -> Result<Self, KeyError> {
         Ok(SigningKey::hs256(secret)?.verifying_key())
     }
 
-    /// A public key for ES256: the 65 bytes of a point on P-256 that is not compressed, beginning with 4.
+    /// Creates an HS384 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`].
-    pub fn es256(public: &[u8]) -> Result<Self, KeyError> {
-        if public.len() != 65 || public[0] != 4 {
-            let why = "a point on P-256 has 65 bytes, and the first is 4";
-            return Err(KeyError::Malformed(why.to_owned()));
+    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 48 bytes.
+    pub fn hs384(secret: &[u8]) -> Result<Self, KeyError> {
+        Ok(SigningKey::hs384(secret)?.verifying_key())
+    }
+
+    /// Creates an HS512 key from a shared secret. Any node that has the secret can issue tokens.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 64 bytes.
+    pub fn hs512(secret: &[u8]) -> Result<Self, KeyError> {
+        Ok(SigningKey::hs512(secret)?.verifying_key())
+    }
+
+    /// Creates an ES256 key from an uncompressed P-256 point: the byte 4, then `x` and `y`.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::Malformed`] if `point` does not have 65 bytes or does not start with 4.
+    pub fn es256(point: &[u8]) -> Result<Self, KeyError> {
+        Self::ecdsa(&P256, point)
+    }
+
+    /// Creates an ES384 key from an uncompressed P-384 point: the byte 4, then `x` and `y`.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::Malformed`] if `point` does not have 97 bytes or does not start with 4.
+    pub fn es384(point: &[u8]) -> Result<Self, KeyError> {
+        Self::ecdsa(&P384, point)
+    }
+
+    fn ecdsa(curve: &Curve, point: &[u8]) -> Result<Self, KeyError> {
+        let (name, len) = (curve.algorithm.name(), curve.point_len);
+        if point.len() != len || point[0] != 4 {
+            let why = format!("an {name} key must have {len} bytes and start with 4");
+            return Err(KeyError::Malformed(why));
         }
-        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, public.to_vec());
+        let key = UnparsedPublicKey::new(curve.verification, point.to_vec());
         let checks = move |message: &[u8], signature: &[u8]| key.verify(message, signature).is_ok();
-        Ok(Self::new(Algorithm::Es256, public, checks))
+        Ok(Self::public(name, [curve.prefix, point].concat(), checks))
+    }
+
+    /// Creates an RS256 key from a big-endian RSA modulus and public exponent.
+    ///
+    /// These are the base64url-decoded members `n` and `e` of a JSON Web Key.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::Malformed`] unless the modulus is odd and has 2,048 to 8,192 bits, and
+    /// the exponent is odd, at least 3 and below 2³³.
+    pub fn rs256(modulus: &[u8], exponent: &[u8]) -> Result<Self, KeyError> {
+        let key = rsa::PublicKey::new(modulus, exponent)?;
+        let der = key.to_der();
+        let checks = move |message: &[u8], signature: &[u8]| key.verify(message, signature);
+        Ok(Self::public("RS256", der, checks))
     }
 
     /// A public key for `EdDSA`: an Ed25519 key, as nodes have them.
@@ -153,23 +237,34 @@ impl VerifyingKey {
             let signature = <&[u8; 64]>::try_from(signature).map(Signature::from_bytes);
             signature.is_ok_and(|signature| public.verify(message, &signature).is_ok())
         };
-        Self::new(Algorithm::EdDsa, public.as_bytes(), checks)
+        let der = [ED25519_PREFIX, public.as_bytes()].concat();
+        Self::public(Algorithm::EdDsa.name(), der, checks)
     }
 
-    /// The public key in a PEM text (`-----BEGIN PUBLIC KEY-----`), for ES256 or `EdDSA`.
+    /// Parses a PEM public key (`-----BEGIN PUBLIC KEY-----`).
+    ///
+    /// The key's type determines the algorithm: ES256 for P-256, ES384 for P-384, `EdDSA` for
+    /// Ed25519, and RS256 for RSA.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`].
+    /// Returns [`KeyError::Malformed`] if `text` is not a valid public key of one of these types.
     pub fn from_pem(text: &str) -> Result<Self, KeyError> {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes());
         let der = der.map_err(|error| KeyError::Malformed(error.to_string()))?;
-        if let Some(public) = der.strip_prefix(P256_PREFIX) {
-            return Self::es256(public);
+        for curve in [&P256, &P384] {
+            if let Some(point) = der.strip_prefix(curve.prefix) {
+                return Self::ecdsa(curve, point);
+            }
+        }
+        if let Some((modulus, exponent)) = rsa::parse(&der) {
+            return Self::rs256(modulus, exponent);
         }
         let public = der.strip_prefix(ED25519_PREFIX);
         match public.and_then(|public| <[u8; 32]>::try_from(public).ok()) {
             Some(public) => Ok(Self::ed_dsa(PeerId::from_bytes(public))),
-            None => Err(KeyError::Malformed("it is of another kind".to_owned())),
+            None => Err(KeyError::Malformed(
+                "expected a P-256, P-384, Ed25519 or RSA public key".to_owned(),
+            )),
         }
     }
 
@@ -183,12 +278,7 @@ impl VerifyingKey {
     /// The key as a PEM text, which [`from_pem`](Self::from_pem) reads; `None` for one that is secret.
     #[must_use]
     pub fn to_pem(&self) -> Option<String> {
-        let prefix = match self.public.len() {
-            0 => return None,
-            32 => ED25519_PREFIX,
-            _ => P256_PREFIX,
-        };
-        Some(pem("PUBLIC KEY", &[prefix, &self.public].concat()))
+        self.der.as_ref().map(|der| pem("PUBLIC KEY", der))
     }
 
     /// Whether this key has made the signature. The key decides on the algorithm, and a token that names another one is refused. Otherwise an attacker could sign with the public
@@ -226,9 +316,9 @@ pub struct SigningKey {
 
 #[derive(Clone)]
 enum Secret {
-    Hs256(Arc<[u8]>),
-    /// With its text form.
-    Es256(Arc<(EcdsaKeyPair, Vec<u8>)>),
+    Hmac(Algorithm, Arc<hmac::Key>),
+    /// The key pair and its PKCS #8 encoding.
+    Ecdsa(&'static Curve, Arc<(EcdsaKeyPair, Vec<u8>)>),
     EdDsa(Arc<SecretKey>),
 }
 
@@ -237,15 +327,37 @@ impl SigningKey {
         Self { id: None, secret }
     }
 
-    /// A secret for HS256, of 32 bytes or more.
+    /// Creates an HS256 key from a shared secret. Any node that has the secret can issue tokens.
     ///
     /// # Errors
-    /// [`KeyError::ShortSecret`].
+    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 32 bytes.
     pub fn hs256(secret: &[u8]) -> Result<Self, KeyError> {
-        if secret.len() < SECRET_LEN_MIN {
-            return Err(KeyError::ShortSecret(secret.len()));
+        Self::hmac(Algorithm::Hs256, hmac::HMAC_SHA256, secret)
+    }
+
+    /// Creates an HS384 key from a shared secret. Any node that has the secret can issue tokens.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 48 bytes.
+    pub fn hs384(secret: &[u8]) -> Result<Self, KeyError> {
+        Self::hmac(Algorithm::Hs384, hmac::HMAC_SHA384, secret)
+    }
+
+    /// Creates an HS512 key from a shared secret. Any node that has the secret can issue tokens.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::ShortSecret`] if the secret is shorter than 64 bytes.
+    pub fn hs512(secret: &[u8]) -> Result<Self, KeyError> {
+        Self::hmac(Algorithm::Hs512, hmac::HMAC_SHA512, secret)
+    }
+
+    fn hmac(algorithm: Algorithm, mac: hmac::Algorithm, secret: &[u8]) -> Result<Self, KeyError> {
+        let (len, min) = (secret.len(), mac.digest_algorithm().output_len());
+        if len < min {
+            return Err(KeyError::ShortSecret { len, min });
         }
-        Ok(Self::new(Secret::Hs256(secret.into())))
+        let key = Arc::new(hmac::Key::new(mac, secret));
+        Ok(Self::new(Secret::Hmac(algorithm, key)))
     }
 
     /// An Ed25519 key for `EdDSA`.
@@ -254,10 +366,11 @@ impl SigningKey {
         Self::new(Secret::EdDsa(Arc::new(key)))
     }
 
-    /// The private key in a PEM text (PKCS #8, `-----BEGIN PRIVATE KEY-----`), for ES256 or `EdDSA`, as `openssl genpkey` writes it.
+    /// Parses a PEM private key (`-----BEGIN PRIVATE KEY-----`), as written by `openssl genpkey`.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`].
+    /// Returns [`KeyError::Malformed`] if `text` is not a P-256, P-384 or Ed25519 key in PKCS #8
+    /// format. Signing with RSA keys is not supported.
     pub fn from_pem(text: &str) -> Result<Self, KeyError> {
         let der = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes());
         let der = der.map_err(|error| KeyError::Malformed(error.to_string()))?;
@@ -266,15 +379,16 @@ impl SigningKey {
         if let Some(key) = ed25519.and_then(|key| <[u8; 32]>::try_from(key).ok()) {
             return Ok(Self::ed_dsa(SecretKey::from_bytes(key)));
         }
-        Self::es256(der)
+        let key = Self::ecdsa(&P256, der).or_else(|| Self::ecdsa(&P384, der));
+        let why = "expected a P-256, P-384 or Ed25519 private key";
+        key.ok_or_else(|| KeyError::Malformed(why.to_owned()))
     }
 
-    /// A private key for ES256 as PKCS #8.
-    fn es256(pkcs8: &[u8]) -> Result<Self, KeyError> {
-        let (kind, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
-        let pair = EcdsaKeyPair::from_pkcs8(kind, pkcs8, &random);
-        let pair = pair.map_err(|error| KeyError::Malformed(error.to_string()))?;
-        Ok(Self::new(Secret::Es256(Arc::new((pair, pkcs8.to_vec())))))
+    /// Parses a PKCS #8 private key. Returns `None` unless it is a valid key on `curve`.
+    fn ecdsa(curve: &'static Curve, pkcs8: &[u8]) -> Option<Self> {
+        let pair = EcdsaKeyPair::from_pkcs8(curve.signing, pkcs8, &SystemRandom::new()).ok()?;
+        let key = Arc::new((pair, pkcs8.to_vec()));
+        Some(Self::new(Secret::Ecdsa(curve, key)))
     }
 
     /// A new key, drawn from the operating system's randomness.
@@ -283,16 +397,21 @@ impl SigningKey {
     /// Where that gives none.
     #[must_use]
     pub fn generate(algorithm: Algorithm) -> Self {
-        match algorithm {
-            Algorithm::Hs256 => Self::new(Secret::Hs256(Arc::new(random_bytes()))),
-            Algorithm::EdDsa => Self::ed_dsa(SecretKey::from_bytes(random_bytes())),
-            Algorithm::Es256 => {
-                let (kind, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
-                let pkcs8 = EcdsaKeyPair::generate_pkcs8(kind, &random);
-                let pkcs8 = pkcs8.expect("the operating system has randomness");
-                Self::es256(pkcs8.as_ref()).expect("a key that was just made can be read")
-            }
-        }
+        let secret = || [random_bytes(), random_bytes()].concat();
+        let ecdsa = |curve: &'static Curve| {
+            let pkcs8 = EcdsaKeyPair::generate_pkcs8(curve.signing, &SystemRandom::new());
+            let pkcs8 = pkcs8.expect("the operating system has randomness");
+            Self::ecdsa(curve, pkcs8.as_ref())
+        };
+        let key = match algorithm {
+            Algorithm::Hs256 => Self::hs256(&secret()).ok(),
+            Algorithm::Hs384 => Self::hs384(&secret()).ok(),
+            Algorithm::Hs512 => Self::hs512(&secret()).ok(),
+            Algorithm::Es256 => ecdsa(&P256),
+            Algorithm::Es384 => ecdsa(&P384),
+            Algorithm::EdDsa => Some(Self::ed_dsa(SecretKey::from_bytes(random_bytes()))),
+        };
+        key.expect("a generated key is valid")
     }
 
     /// Its name in the header of the tokens that it signs. Default: none.
@@ -302,12 +421,13 @@ impl SigningKey {
         self
     }
 
-    /// The key as a PEM text, which [`from_pem`](Self::from_pem) reads. Keep it secret. `None` for HS256, whose secrets have no such form.
+    /// Returns the private key in the format that [`from_pem`](Self::from_pem) parses, or `None`
+    /// for an HMAC key. The result must remain secret.
     #[must_use]
     pub fn to_pem(&self) -> Option<String> {
         let der = match &self.secret {
-            Secret::Hs256(_) => return None,
-            Secret::Es256(key) => key.1.clone(),
+            Secret::Hmac(..) => return None,
+            Secret::Ecdsa(_, key) => key.1.clone(),
             Secret::EdDsa(key) => [ED25519_PRIVATE_PREFIX, key.as_bytes()].concat(),
         };
         Some(pem("PRIVATE KEY", &der))
@@ -321,8 +441,8 @@ impl SigningKey {
     #[must_use]
     pub const fn algorithm(&self) -> Algorithm {
         match self.secret {
-            Secret::Hs256(_) => Algorithm::Hs256,
-            Secret::Es256(_) => Algorithm::Es256,
+            Secret::Hmac(algorithm, _) => algorithm,
+            Secret::Ecdsa(curve, _) => curve.algorithm,
             Secret::EdDsa(_) => Algorithm::EdDsa,
         }
     }
@@ -334,15 +454,14 @@ impl SigningKey {
     #[must_use]
     pub fn verifying_key(&self) -> VerifyingKey {
         let key = match &self.secret {
-            Secret::Hs256(secret) => {
-                let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
+            Secret::Hmac(algorithm, key) => {
+                let key = key.clone();
                 let checks =
                     move |message: &[u8], tag: &[u8]| hmac::verify(&key, message, tag).is_ok();
-                VerifyingKey::new(Algorithm::Hs256, &[], checks)
+                VerifyingKey::custom(algorithm.name(), checks)
             }
-            Secret::Es256(key) => {
-                VerifyingKey::es256(key.0.public_key().as_ref()).expect("it is a point on P-256")
-            }
+            Secret::Ecdsa(curve, key) => VerifyingKey::ecdsa(curve, key.0.public_key().as_ref())
+                .expect("the public key is a point on the curve"),
             Secret::EdDsa(key) => VerifyingKey::ed_dsa(key.peer_id()),
         };
         match &self.id {
@@ -353,11 +472,8 @@ impl SigningKey {
 
     pub(super) fn sign(&self, message: &[u8]) -> Vec<u8> {
         match &self.secret {
-            Secret::Hs256(secret) => {
-                let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-                hmac::sign(&key, message).as_ref().to_vec()
-            }
-            Secret::Es256(key) => {
+            Secret::Hmac(_, key) => hmac::sign(key, message).as_ref().to_vec(),
+            Secret::Ecdsa(_, key) => {
                 let signature = key.0.sign(&SystemRandom::new(), message);
                 let signature = signature.expect("the operating system has randomness");
                 signature.as_ref().to_vec()

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `jwt` | [`Jwt`], which says which tokens let a node in |
 //! | `keys` | the keys that sign tokens and check them |
+//! | `rsa` | RSA public keys and their DER encoding |
 //! | `token` | reads the text of a token, strictly |
 //! | `builder` | [`JwtTicketBuilder`], which issues tokens |
 //!
@@ -32,6 +33,7 @@
 mod builder;
 mod jwt;
 mod keys;
+mod rsa;
 #[cfg(feature = "tdx")]
 pub mod tdx;
 mod token;
@@ -41,6 +43,6 @@ pub use jwt::Jwt;
 pub use keys::{Algorithm, KeyError, KeySet, SigningKey, VerifyingKey};
 pub use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, RenewalError, TICKET_BYTES_MAX, TICKETS_MAX, Ticket,
-    TicketClass, TicketValidator,
+    TicketClass, TicketPredicate, TicketValidator,
 };
 pub use token::{Claims, Token};

@@ -12,6 +12,7 @@ mod leases;
 mod log;
 mod nearby;
 mod own_entry;
+mod peer_selection;
 mod restarts;
 mod stalled_peers;
 mod stream_close;

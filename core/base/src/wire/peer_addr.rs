@@ -41,6 +41,13 @@ impl PeerAddr {
     }
 }
 
+impl From<PeerId> for PeerAddr {
+    /// Creates a value without addresses. A node can dial it only if it already knows the peer.
+    fn from(id: PeerId) -> Self {
+        Self::new(id, [])
+    }
+}
+
 impl fmt::Display for PeerAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.id)?;

@@ -177,7 +177,7 @@ pub struct Offered(BTreeMap<FunctionId, Digest>);
 
 impl Offered {
     /// The number under which they are in an [entry](PeerEntry::extensions).
-    pub const EXTENSION: u16 = 4;
+    pub const EXTENSION: u16 = smalti_discovery::FUNCTIONS_EXTENSION;
 
     /// What `entry` says. What cannot be read names no functions.
     #[must_use]

@@ -8,15 +8,15 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::FunctionId;
 use smalti_base::time::{Duration, Instant};
-use smalti_discovery::{Catalog, PeerEntry};
+use smalti_discovery::{Catalog, PeerInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::Described;
 use smalti_messaging::functions::balance::Balance;
 use smalti_messaging::functions::retries::Retries;
 use tokio::sync::Semaphore;
 
-use super::{Caller, Core, Predicate, State, TIMEOUT, UNDER_WAY_MAX};
-use crate::discovery::PeerCondition;
+use super::{Caller, Core, State, TIMEOUT, UNDER_WAY_MAX};
+use crate::discovery::{PeerCondition, PeerPredicate};
 use crate::functions::{Functions, call};
 use crate::meters::Served;
 use crate::task::Tasks;
@@ -30,7 +30,7 @@ pub struct CallerBuilder<Q, R, E> {
     is_idempotent: bool,
     is_patient: bool,
     timeout: Option<Duration>,
-    predicates: Vec<Predicate>,
+    predicates: Vec<PeerPredicate>,
     validators: Validators,
     online_when: PeerCondition,
     types: PhantomData<fn(Q) -> (R, E)>,
@@ -75,10 +75,13 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         self
     }
 
-    /// Calls only handlers whose node `predicate` accepts, besides the predicates given before.
+    /// Calls only handlers whose node satisfies `predicate` and all previously added predicates.
+    ///
+    /// The predicate is evaluated again whenever the node's catalog entry or round-trip time
+    /// changes.
     pub fn require(
         mut self,
-        predicate: impl Fn(&PeerEntry) -> bool + Send + Sync + 'static,
+        predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.predicates.push(Arc::new(predicate));
         self

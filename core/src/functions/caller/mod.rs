@@ -17,7 +17,7 @@ use smalti_base::id::{Digest, FunctionId, Incarnation, PeerId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
-use smalti_discovery::{Catalog, PeerEntry};
+use smalti_discovery::Catalog;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::balance::Balance;
 use smalti_messaging::functions::retries::{AfterLoss, Retries};
@@ -31,7 +31,7 @@ use super::error::{CallError, payload};
 use super::handle::{Functions, Shared};
 use super::serving::CallContext;
 use crate::connections::LinkError;
-use crate::discovery::PeerCondition;
+use crate::discovery::{PeerCondition, PeerPredicate, satisfies};
 use crate::meters::FunctionMeter;
 use crate::runtime::StreamError;
 use crate::task::stopped::Stopped;
@@ -48,9 +48,6 @@ const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A handler that cannot be reached counts as one that takes so long.
 const UNREACHABLE: Duration = Duration::from_secs(1);
-
-/// Says of a node whether its handlers are called.
-type Predicate = Arc<dyn Fn(&PeerEntry) -> bool + Send + Sync>;
 
 /// Calls a function that other nodes serve. A clone calls the same handlers, and knows what is known of them.
 ///
@@ -71,7 +68,7 @@ struct Core {
     schema: Digest,
     /// The type of requests, for handlers of other types.
     request: Described,
-    predicates: Vec<Predicate>,
+    predicates: Vec<PeerPredicate>,
     gate: Option<Gate>,
     online_when: PeerCondition,
     meter: Arc<FunctionMeter>,
@@ -507,7 +504,11 @@ impl Core {
 
     /// Completes when the catalog names a handler that was not there. Cancellation safe.
     async fn newcomer(&self, (seen, handlers): (Catalog, BTreeSet<PeerId>)) {
-        let mut catalog = self.functions.0.discovery.catalog_watch();
+        let mut catalog = self
+            .functions
+            .0
+            .discovery
+            .catalog_watch_for(&self.predicates);
         // The catalog is locked while this closure runs. So the closure neither locks the state nor calls the application's predicates: either could wait for the catalog, which would be a deadlock.
         let has_newcomer = |catalog: &Catalog| {
             let mut touched = catalog.touched_since(&seen).into_iter();
@@ -559,11 +560,10 @@ impl Core {
         let seen = self.state().catalog.clone();
         // The application's predicates may ask for whatever they like, so the state is not locked meanwhile.
         let touched = catalog.touched_since(&seen).into_iter().map(|peer| {
-            let accepts = |entry| self.predicates.iter().all(|accepts| accepts(entry));
             let schema = self.served_by(&catalog, &peer);
             (
                 peer,
-                schema.filter(|_| catalog.get(&peer).is_some_and(accepts)),
+                schema.filter(|_| satisfies(&catalog, &peer, &self.predicates)),
             )
         });
         let touched: Vec<_> = touched.collect();

@@ -127,7 +127,7 @@ impl Condition {
     fn next_change(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
         let shared = &self.core.functions.0;
         let shutdown = shared.shutdown.clone();
-        let mut catalog = shared.discovery.catalog_watch();
+        let mut catalog = shared.discovery.catalog_watch_for(&self.core.predicates);
         catalog.mark_seen();
         let mut decisions = self.core.gate.as_ref().map(Gate::decisions);
         if let Some(decisions) = &mut decisions {

@@ -277,8 +277,7 @@ impl NetworkBuilder {
             addresses: endpoint.addresses(),
             is_everywhere: self.addresses.iter().all(|it| it.ip().is_unspecified()),
         };
-        let lacks_address =
-            |peer: &BootstrapPeer| peer.addresses.is_empty() && peer.hosts.is_empty();
+        let lacks_address = |peer: &BootstrapPeer| !peer.has_address();
         let is_nearby = config.auto_bootstrap
             && (config.bootstrap.is_empty() || config.bootstrap.iter().any(lacks_address));
         let keys = match self.uses_dht {

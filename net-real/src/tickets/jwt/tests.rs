@@ -239,7 +239,7 @@ fn keys_are_read_as_openssl_writes_them() {
     let jwt = Jwt::with_key(VerifyingKey::from_pem(public).unwrap()).allow_audience("shop");
     let ticket = builder(&key).build(&node());
     assert!(judge(&jwt, &ticket.data, node(), at(1_001)).is_ok());
-    for algorithm in [Algorithm::Es256, Algorithm::EdDsa] {
+    for algorithm in [Algorithm::Es256, Algorithm::Es384, Algorithm::EdDsa] {
         let key = SigningKey::generate(algorithm);
         let read = SigningKey::from_pem(&key.to_pem().unwrap()).unwrap();
         let public = VerifyingKey::from_pem(&key.verifying_key().to_pem().unwrap()).unwrap();
@@ -252,4 +252,104 @@ fn keys_are_read_as_openssl_writes_them() {
         assert!(VerifyingKey::from_pem(wrong).is_err() && SigningKey::from_pem(wrong).is_err());
     }
     assert!(VerifyingKey::hs256(b"short").is_err());
+}
+
+/// Returns a key or a token that was generated with PyJWT.
+fn vector(name: &str) -> String {
+    let vectors: Value = serde_json::from_str(include_str!("vectors.json")).expect("it is JSON");
+    vectors[name].as_str().expect("it exists").to_owned()
+}
+
+fn accepts(key: &VerifyingKey, token: &[u8]) -> bool {
+    let jwt = Jwt::with_key(key.clone()).allow_unbound();
+    judge(&jwt, token, node(), at(1)).is_ok()
+}
+
+/// Returns the keys of the test vectors, each with the name of the token that it has signed.
+fn vector_keys() -> [(&'static str, VerifyingKey); 7] {
+    let secret = vector("secret").into_bytes();
+    let pem = |name| VerifyingKey::from_pem(&vector(name));
+    let [n, e] = ["rsa2048_n", "rsa2048_e"].map(|name| {
+        URL_SAFE_NO_PAD
+            .decode(vector(name))
+            .expect("it is base64url")
+    });
+    [
+        ("HS256", VerifyingKey::hs256(&secret)),
+        ("HS384", VerifyingKey::hs384(&secret)),
+        ("HS512", VerifyingKey::hs512(&secret)),
+        ("ES384", pem("p384")),
+        ("RS256", pem("rsa2048")),
+        ("RS256", VerifyingKey::rs256(&n, &e)),
+        ("RS256_4096", pem("rsa4096")),
+    ]
+    .map(|(token, key)| (token, key.expect("the key is valid")))
+}
+
+#[test]
+fn each_key_accepts_only_its_own_token_from_pyjwt() {
+    let keys = vector_keys();
+    // The last two are signed with the 2048-bit RSA key, but with other algorithms.
+    let tokens = keys.iter().map(|(name, _)| *name).chain(["RS384", "PS256"]);
+    for name in tokens {
+        let token = vector(name);
+        let mut forged = Token::parse(token.as_bytes()).unwrap();
+        forged.signed.push('A');
+        for (own, key) in &keys {
+            assert_eq!(accepts(key, token.as_bytes()), *own == name, "{own} {name}");
+            assert!(!forged.is_signed_by(key), "{own} {name}");
+        }
+    }
+}
+
+#[test]
+fn a_token_cannot_choose_the_algorithm() {
+    let claims = r#"{"exp":2000000000}"#;
+    let header = |name: &str| format!(r#"{{"alg":"{name}"}}"#);
+    // The attacker uses the public key as an HMAC secret.
+    for name in ["p384", "rsa2048"] {
+        let key = VerifyingKey::from_pem(&vector(name)).unwrap();
+        for hmac in [SigningKey::hs256, SigningKey::hs384, SigningKey::hs512] {
+            for secret in [vector(name).as_bytes(), key.der.as_ref().unwrap()] {
+                let secret = hmac(secret).unwrap();
+                for name in [secret.algorithm().name(), "ES384", "RS256"] {
+                    let token = made(&header(name), claims, |it| secret.sign(it));
+                    assert!(!accepts(&key, &token), "{name}");
+                }
+            }
+        }
+    }
+    // The signature is valid, but the header names another algorithm.
+    use Algorithm::{EdDsa, Es256, Es384, Hs256, Hs384, Hs512};
+    let algorithms = [Hs256, Hs384, Hs512, Es256, Es384, EdDsa];
+    for algorithm in algorithms {
+        let key = SigningKey::generate(algorithm);
+        for name in algorithms.map(Algorithm::name).into_iter().chain(["RS256"]) {
+            let token = made(&header(name), claims, |it| key.sign(it));
+            let is_accepted = accepts(&key.verifying_key(), &token);
+            assert_eq!(is_accepted, name == algorithm.name(), "{key:?} {name}");
+        }
+    }
+}
+
+#[test]
+fn public_keys_round_trip_and_truncated_keys_are_rejected() {
+    for name in ["p384", "rsa2048", "rsa4096"] {
+        let key = VerifyingKey::from_pem(&vector(name)).unwrap();
+        assert_eq!(key.to_pem(), Some(vector(name)));
+        let der = key.der.unwrap();
+        assert!((0..der.len()).all(|len| crate::tickets::rsa::parse(&der[..len]).is_none()));
+    }
+}
+
+#[test]
+fn weak_keys_are_rejected() {
+    let error = VerifyingKey::from_pem(&vector("rsa1024")).unwrap_err();
+    assert!(error.to_string().contains("has 1024 bits"), "{error}");
+    assert!(VerifyingKey::rs256(&[0xff; 256], &[3]).is_ok());
+    for exponent in [&[][..], &[1], &[4], &[2, 0, 0, 0, 1]] {
+        assert!(VerifyingKey::rs256(&[0xff; 256], exponent).is_err());
+    }
+    assert!(VerifyingKey::hs384(&[7; 47]).is_err() && VerifyingKey::hs384(&[7; 48]).is_ok());
+    assert!(VerifyingKey::hs512(&[7; 63]).is_err() && VerifyingKey::hs512(&[7; 64]).is_ok());
 }

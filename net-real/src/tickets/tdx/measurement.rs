@@ -96,3 +96,13 @@ impl Measurements {
         self.0[register as usize]
     }
 }
+
+impl fmt::Display for Measurements {
+    /// Writes one line per register, with the register's name and its value in hexadecimal.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use Register::{Mrtd, Rtmr0, Rtmr1, Rtmr2, Rtmr3};
+        let lines = [Mrtd, Rtmr0, Rtmr1, Rtmr2, Rtmr3]
+            .map(|register| format!("{register:5} {}", self.get(register)));
+        f.write_str(&lines.join("\n"))
+    }
+}

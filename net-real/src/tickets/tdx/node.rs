@@ -88,6 +88,25 @@ impl TdxHandle {
         self.platform.quoter.quote(&[0; 64]).is_ok()
     }
 
+    /// Returns the measurements of the trust domain in which this process runs.
+    ///
+    /// Print them to find the values that peers pass to [`Tdx::require_mrtd`] and related methods.
+    ///
+    /// # Errors
+    /// Fails if the process does not run in a trust domain, or cannot obtain a quote.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::tdx::TdxNode;
+    ///
+    /// # fn example(network: smalti::Network) -> std::io::Result<()> {
+    /// println!("{}", network.tdx().measurements()?);
+    /// # Ok(()) }
+    /// ```
+    pub fn measurements(&self) -> io::Result<Measurements> {
+        measurements_on(&self.platform)
+    }
+
     /// Has a quote made for this node and shows it to peers that ask for one, and others before it expires.
     ///
     /// # Errors
@@ -139,7 +158,11 @@ fn attest(
 
 /// The measurements of the trust domain that this process runs in.
 pub(super) fn own_measurements() -> io::Result<Measurements> {
-    let quote = platform().quoter.quote(&[0; 64])?;
+    measurements_on(platform())
+}
+
+pub(super) fn measurements_on(platform: &Platform) -> io::Result<Measurements> {
+    let quote = platform.quoter.quote(&[0; 64])?;
     let quote = Quote::parse(&quote).map_err(|error| io::Error::other(error.to_string()))?;
     let report = quote.report.as_td10();
     let report = report.ok_or_else(|| io::Error::other("the quote is not of a trust domain"))?;

@@ -161,3 +161,15 @@ fn a_quote_of_which_anything_that_counts_is_changed_is_refused() {
         );
     }
 }
+
+#[test]
+fn a_node_prints_the_measurements_of_its_platform() {
+    let measured = node::measurements_on(&machine().platform().unwrap()).unwrap();
+    let expected = ["MRTD ", "RTMR0", "RTMR1", "RTMR2", "RTMR3"]
+        .into_iter()
+        .zip(1..);
+    let expected: Vec<_> = expected
+        .map(|(name, byte)| format!("{name} {}", format!("0{byte}").repeat(48)))
+        .collect();
+    assert_eq!(measured.to_string(), expected.join("\n"));
+}

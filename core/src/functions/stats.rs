@@ -1,0 +1,88 @@
+//! The call counters of a handler.
+
+use std::sync::Mutex;
+
+use smalti_base::sync::IgnorePoison;
+
+/// A snapshot of the call counters of one [`Handler`](super::Handler).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HandlerStats {
+    served: u64,
+    failed: u64,
+    refused: u64,
+    inflight: u64,
+}
+
+impl HandlerStats {
+    /// Returns the number of calls for which the function has produced its last reply or an
+    /// application error.
+    #[must_use]
+    pub const fn served(&self) -> u64 {
+        self.served
+    }
+
+    /// Returns the number of calls for which the function started but produced no result, because
+    /// it panicked, timed out, was cancelled, or returned a reply that cannot be encoded.
+    #[must_use]
+    pub const fn failed(&self) -> u64 {
+        self.failed
+    }
+
+    /// Returns the number of attempts that were refused before the function started, for example
+    /// because the handler was busy or the caller had no valid ticket.
+    #[must_use]
+    pub const fn refused(&self) -> u64 {
+        self.refused
+    }
+
+    /// Returns the number of calls that are running. Queued calls are not included.
+    #[must_use]
+    pub const fn inflight(&self) -> u64 {
+        self.inflight
+    }
+}
+
+/// The counters that a handler shares with its calls.
+#[derive(Debug, Default)]
+pub(super) struct Counters(Mutex<HandlerStats>);
+
+impl Counters {
+    pub(super) fn read(&self) -> HandlerStats {
+        *self.0.lock().ignore_poison()
+    }
+
+    pub(super) fn refuse(&self) {
+        self.0.lock().ignore_poison().refused += 1;
+    }
+
+    pub(super) fn start(&self) -> Inflight<'_> {
+        self.0.lock().ignore_poison().inflight += 1;
+        Inflight {
+            counters: self,
+            is_served: false,
+        }
+    }
+}
+
+/// A running call. It counts as failed if it is dropped before [`finish`](Self::finish).
+pub(super) struct Inflight<'a> {
+    counters: &'a Counters,
+    is_served: bool,
+}
+
+impl Inflight<'_> {
+    pub(super) fn finish(mut self, is_served: bool) {
+        self.is_served = is_served;
+    }
+}
+
+impl Drop for Inflight<'_> {
+    fn drop(&mut self) {
+        let mut stats = self.counters.0.lock().ignore_poison();
+        stats.inflight -= 1;
+        match self.is_served {
+            true => stats.served += 1,
+            false => stats.failed += 1,
+        }
+    }
+}

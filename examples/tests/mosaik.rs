@@ -1,0 +1,62 @@
+//! Code from mosaik's documentation that must compile with only its imports changed.
+//!
+//! These functions are not run, because they search the local network for peers. The blocks that
+//! need other changes are doctests in `docs/src/mosaik.md`.
+
+#![expect(dead_code, reason = "the test is that the code compiles")]
+#![allow(unused_must_use, unused_variables, reason = "the code is unchanged")]
+
+use futures_util::{SinkExt, StreamExt};
+use serde::{Deserialize, Serialize};
+use smalti::discovery::PeerAddr;
+use smalti::*;
+
+type Done = Result<(), Box<dyn std::error::Error>>;
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Data1(u32);
+
+async fn streams() -> Done {
+    let network_id = NetworkId::random();
+
+    let n0 = Network::new(network_id).await?;
+    let n1 = Network::new(network_id).await?;
+    let n2 = Network::new(network_id).await?;
+
+    let mut p0 = n0.streams().produce::<Data1>();
+    let mut c1 = n1.streams().consume::<Data1>();
+    let mut c2 = n2.streams().consume::<Data1>();
+
+    p0.when().subscribed().minimum_of(2).await;
+
+    p0.send(Data1(42)).await?;
+
+    assert_eq!(c1.next().await, Some(Data1(42)));
+    assert_eq!(c2.next().await, Some(Data1(42)));
+    Ok(())
+}
+
+async fn bootstrap(network_id: NetworkId, bootstrap_addr: PeerAddr) -> Done {
+    let network = Network::builder(network_id)
+        .with_discovery(
+            discovery::Config::builder()
+                .with_bootstrap(bootstrap_addr)
+                .with_tags("matcher"),
+        )
+        .build()
+        .await?;
+    Ok(())
+}
+
+fn bootstrap_by_id(peer: PeerId) {
+    discovery::Config::builder().with_bootstrap(peer);
+}
+
+fn conditions(group: &Group) {
+    group.when().is_leader();
+    group.when().is_follower();
+    group.when().leader_changed();
+}
+
+const STORE: StoreId = unique_id!("store");
+const NETWORK: NetworkId = id!("network");
