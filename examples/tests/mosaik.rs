@@ -56,6 +56,7 @@ fn conditions(group: &Group) {
     group.when().is_leader();
     group.when().is_follower();
     group.when().leader_changed();
+    group.when().is_online();
 }
 
 const STORE: StoreId = unique_id!("store");
