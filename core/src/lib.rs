@@ -9,6 +9,7 @@
 
 // Each module imports only from the rows below it. `tests/tidy.rs` checks this.
 //
+//   error
 //   network
 //   admin
 //   leases
@@ -27,6 +28,7 @@ pub mod buggify;
 pub mod collections;
 mod connections;
 pub mod discovery;
+mod error;
 pub mod functions;
 pub mod groups;
 pub mod leases;
@@ -52,18 +54,18 @@ pub use smalti_consensus::keys::GroupKey;
 pub use smalti_messaging::datum::{Datum, Raw};
 pub use smalti_messaging::streams::Criteria;
 
-pub use self::admin::metrics;
+pub use self::admin::metrics as monitoring;
 pub use self::buggify::buggify;
 pub use self::collections::declare::{
     CollectionDef, ConsumerOf, ProducerOf, ReaderDef, ReaderDef as CollectionReader, ReaderOf,
     StreamConsumer, StreamDef, StreamProducer, WriterDef, WriterDef as CollectionWriter, WriterOf,
 };
-pub use self::groups::Consistency::{self, Strong, Weak};
-pub use self::groups::Group;
+pub use self::error::{Error, ErrorKind};
+pub use self::groups::{Consistency, Group};
 pub use self::network::{Network, NetworkBuilder};
 pub use self::streams::{Consumer, Producer};
 #[doc(hidden)]
-pub use self::task::select;
+pub use self::task::select as __select;
 pub use self::task::watch;
 
 /// Collections and streams that are declared once and used by name.
@@ -73,11 +75,20 @@ pub mod declare {
     pub use crate::{collection, function, stream};
 }
 
-/// What the other modules are built of.
+/// Identifiers, time and other types that all modules share.
 pub mod primitives {
+    #[doc(no_inline)]
+    pub use std::time::Duration;
+
+    #[doc(no_inline)]
+    pub use bytes::{Bytes, BytesMut};
     pub use smalti_base::id::{
         Digest, FunctionId, GroupId, Id, Incarnation, InvalidSignature, Kind, NetworkId,
         ParseIdError, PeerId, SecretKey, Signature, StoreId, StreamId, Tag, UniqueId, kind,
     };
-    pub use smalti_base::time::{Duration, Instant, WallTime};
+    pub use smalti_base::time::{Instant, WallTime};
+    pub use smalti_base::wire::{DecodeError, EncodeError};
+    pub use smalti_discovery::OneOrMany;
+
+    pub use crate::task::watch;
 }

@@ -104,9 +104,10 @@ fn protocol_crates_contain_no_async_code() {
 
 #[test]
 fn modules_of_core_import_only_from_lower_layers() {
-    const LAYERS: [&[&str]; 11] = [
+    const LAYERS: [&[&str]; 12] = [
+        &["error"],
         &["network"],
-        &["admin", "metrics"],
+        &["admin", "monitoring"],
         &["leases"],
         &["collections"],
         &["groups", "streams", "functions"],
@@ -145,7 +146,7 @@ fn modules_of_core_import_only_from_lower_layers() {
 /// Returns the module that defines `name`, which the crate root may re-export.
 fn root_module(name: &str) -> &str {
     match name {
-        "metrics" => "admin",
+        "monitoring" => "admin",
         "watch" | "select" => "task",
         other => other,
     }

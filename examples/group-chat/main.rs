@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use clap::Parser;
 use smalti::discovery::BootstrapPeer;
-use smalti::{Network, QuicRuntime};
+use smalti::{Network, backend::QuicRuntime};
 
 use crate::chat::{Chat, User};
 use crate::screen::Screen;

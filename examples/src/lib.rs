@@ -16,6 +16,7 @@ pages! {
     Access "docs/src/access.md"
     Calls "docs/src/calls.md"
     Configuration "docs/src/configuration.md"
+    Errors "docs/src/errors.md"
     History "docs/src/history.md"
     Jobs "docs/src/jobs.md"
     JobsWorkers "docs/src/jobs-workers.md"

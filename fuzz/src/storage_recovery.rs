@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use smalti::storage::RedbStorage;
+use smalti::backend::RedbStorage;
 use smalti_base::id::{Digest, GroupId, Incarnation, SecretKey};
 use smalti_consensus::{
     Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Payload,

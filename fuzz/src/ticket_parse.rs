@@ -3,8 +3,8 @@
 //! Reading ends and never panics, no token is taken that the key has not signed, and what is read of one says the same when it is read again.
 
 use smalti::discovery::{PeerAddr, PeerEntry};
+use smalti::primitives::WallTime;
 use smalti::tickets::{Holder, Jwt, JwtTicketBuilder, SigningKey, TicketValidator, Token};
-use smalti::time::WallTime;
 use smalti::{NetworkId, PeerId, SecretKey};
 use smalti_base::wire;
 use smalti_discovery::tickets::Message;

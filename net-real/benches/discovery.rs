@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use smalti::QuicRuntime;
+use smalti::backend::QuicRuntime;
 use smalti_core::discovery::Config;
 use smalti_core::{Network, NetworkBuilder};
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use futures_util::SinkExt;
 use smalti::network::WayTo;
 use smalti::streams::Raw;
-use smalti::{Network, NetworkBuilder, QuicRuntime};
+use smalti::{Network, NetworkBuilder, backend::QuicRuntime};
 
 use self::processor::processor_time;
 use self::router::{Lets, Router};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use smalti::storage::{OsDisk, RedbStorage};
+use smalti::backend::{OsDisk, RedbStorage};
 use smalti_base::id::{GroupId, Incarnation, SecretKey};
 use smalti_consensus::{
     Batch, CommandsBuilder, Entry, HardState, Index, Payload, Runs, Sequence, SessionId, Storage,

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use smalti::QuicRuntime;
-use smalti::transport::QuicEndpoint;
+use smalti::backend::QuicEndpoint;
+use smalti::backend::QuicRuntime;
 use smalti_base::id::SecretKey;
 use smalti_base::wire::Alpn;
 use smalti_core::runtime::{Connection, Endpoint, EndpointConfig};

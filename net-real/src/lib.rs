@@ -1,34 +1,35 @@
-//! Distributed applications without servers beside them: processes find each other, send typed messages, agree on commands,
-//! and share maps and queues.
+//! Embeddable clusters: gossip discovery, typed pub/sub, RPC, Raft groups and replicated
+//! collections.
 //!
 //! ```no_run
 //! use smalti::Network;
 //!
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), smalti::network::Error> {
+//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), smalti::Error> {
 //! let network = Network::new("my-app").await?;
 //! println!("join me through {}", network.local().addr());
 //! network.shutdown().await;
 //! # Ok(()) }
 //! ```
 //!
-//! # Where things are
+//! # Overview
 //!
-//! | you want | begin with |
+//! | Task | Start with |
 //! | --- | --- |
-//! | a node | [`Network::new`], [`Network::builder`] |
-//! | the other nodes: who is there, with which tags | [`Network::discovery`], [`discovery`] |
-//! | messages to whoever wants them | [`Network::streams`], [`streams`], [`stream!`] |
-//! | calls to other nodes, and jobs for them | [`function!`], [`functions`] |
-//! | shared data: a map, set, list, queue or single value | [`collections`], [`collection!`] |
-//! | to let in only nodes that prove who they are | [`tickets`] |
-//! | locks, a leader, keys that vanish with their node | [`leases`] |
-//! | a state machine of your own, replicated | [`Network::groups`], [`groups`] |
-//! | one name for the same thing on all nodes | [`unique_id!`], [`primitives`] |
-//! | counters and durations, served to Prometheus | [`NetworkBuilder::with_prometheus_addr`], [`Network::metrics`] |
-//! | time and randomness that a simulation controls | [`Network::clock`] |
-//! | a node without an application | [`standalone`], or the command `smalti node` |
+//! | Start a node | [`Network::new`], [`Network::builder`] |
+//! | List the other nodes and their tags | [`Network::discovery`], [`discovery`] |
+//! | Publish and subscribe | [`Network::streams`], [`streams`], [`stream!`] |
+//! | Call other nodes (RPC) or dispatch jobs | [`function!`], [`functions`] |
+//! | Replicate a map, set, list, queue or value | [`collections`], [`collection!`] |
+//! | Authorize peers | [`tickets`] |
+//! | Take locks or elect a leader | [`leases`] |
+//! | Replicate your own state machine with Raft | [`Network::groups`], [`groups`] |
+//! | Handle errors | [`Error`] |
+//! | Export metrics and health checks | [`Network::metrics`], [`monitoring`] |
+//! | Use timers that a simulation controls | [`Network::clock`] |
+//! | Run a node without an application | [`standalone`], or the command `smalti node` |
 //!
-//! Tests run the same application in a simulated cluster: see the crate `smalti-sim`.
+//! The [`prelude`] imports the common traits and macros. The `smalti-sim` crate runs the same
+//! application in a deterministic simulation.
 //!
 //! # Cargo features
 //!
@@ -36,7 +37,8 @@
 //! | --- | --- | --- |
 //! | `mdns` | on | Discovery in the local network using multicast DNS |
 //! | `dht` | off | Discovery using the Mainline DHT: [`NetworkBuilder::with_dht`] |
-//! | `prometheus` | off | The metrics server: [`NetworkBuilder::with_prometheus_addr`] |
+//! | `prometheus` | off | [`NetworkBuilder::with_prometheus_addr`] and `Metrics::encode` |
+//! | `tower` | off | `tower::Service` for [`Caller`](functions::Caller) |
 //! | `tdx` | off | Tickets that are backed by Intel TDX attestation |
 //! | `tdx-software` | off | A software TDX platform for tests |
 //!
@@ -45,13 +47,10 @@
 //! would have used local discovery logs a warning and starts.
 //!
 //! The `smalti` command is in the package `smalti-cli`.
-//!
-//! # The production backend
-//!
-//! Nodes run on [`QuicRuntime`] by default. It implements the [`runtime`] traits with QUIC
-//! ([`transport`]), the operating system's randomness ([`Random`]) and a data directory
-//! ([`storage`]).
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
+pub mod backend;
 #[cfg(feature = "dht")]
 mod directory;
 pub mod env;
@@ -59,24 +58,51 @@ pub mod env;
 #[doc(hidden)]
 pub mod http;
 #[cfg(feature = "prometheus")]
-mod monitoring;
+mod metrics_server;
 #[cfg(feature = "mdns")]
 mod nearby;
 mod quic_runtime;
 mod random;
 pub mod standalone;
-pub mod storage;
+mod storage;
 pub mod tickets;
-pub mod transport;
+mod transport;
 
-pub use quic_runtime::QuicRuntime;
+// Applications import `smalti::*`, so the root must not contain the name of a common crate, such as
+// `time` or `metrics`, or of a type in the standard library other than `Error`.
 pub use random::Random;
 pub use smalti_core::{
-    Bytes, CollectionDef, CollectionReader, CollectionWriter, Consistency, Consumer, ConsumerOf,
-    Criteria, Datum, Digest, FunctionId, Group, GroupId, GroupKey, Network, NetworkBuilder,
-    NetworkId, PeerId, Producer, ProducerOf, Raw, ReaderDef, ReaderOf, SecretKey, StoreId,
-    StreamConsumer, StreamDef, StreamId, StreamProducer, Strong, Tag, UniqueId, Weak, WriterDef,
-    WriterOf, buggify, collection, collections, declare, discovery, function, functions, groups,
-    id, leases, metrics, network, primitives, runtime, select, stream, streams, tag, time,
-    unique_id, watch,
+    CollectionReader, CollectionWriter, Consistency, Consumer, ConsumerOf, Criteria, Datum, Digest,
+    Error, ErrorKind, FunctionId, Group, GroupId, GroupKey, Network, NetworkBuilder, NetworkId,
+    PeerId, Producer, ProducerOf, ReaderOf, SecretKey, StoreId, StreamConsumer, StreamId,
+    StreamProducer, Tag, UniqueId, WriterOf, buggify, collection, collections, declare, discovery,
+    function, functions, groups, id, leases, monitoring, network, primitives, select, stream,
+    streams, tag, unique_id,
 };
+
+/// The traits, macros and types that most applications need.
+///
+/// The prelude contains no modules, and no name that the standard library uses.
+///
+/// # Examples
+/// ```
+/// use smalti::prelude::*;
+///
+/// stream!(Greetings = String, "greetings");
+///
+/// fn subscribe(network: &Network) -> Result<Consumer<String>, smalti::Error> {
+///     Ok(Greetings::consumer(network).build()?)
+/// }
+/// ```
+pub mod prelude {
+    #[doc(no_inline)]
+    pub use crate::declare::FunctionDef;
+    #[doc(no_inline)]
+    pub use crate::groups::StateMachine;
+    #[doc(no_inline)]
+    pub use crate::{
+        CollectionReader, CollectionWriter, Consistency, Consumer, Datum, Group, GroupKey, Network,
+        NetworkId, PeerId, Producer, Random, StreamConsumer, StreamProducer, collection, function,
+        stream, unique_id,
+    };
+}

@@ -20,8 +20,8 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Instant, WallTime};
 use smalti_consensus::StorageError;
 use smalti_core::discovery::HostAddr;
-use smalti_core::metrics::Metrics;
-use smalti_core::network::{Backend, Provides, World};
+use smalti_core::monitoring::Metrics;
+use smalti_core::network::{Backend, DefaultBackend, Provides};
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Disk, Endpoint, EndpointConfig,
     Entropy, Nearby, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
@@ -32,7 +32,7 @@ use tokio::runtime::Handle;
 #[cfg(feature = "dht")]
 use crate::directory::Directory;
 #[cfg(feature = "prometheus")]
-use crate::monitoring;
+use crate::metrics_server;
 #[cfg(feature = "mdns")]
 use crate::nearby::Mdns;
 use crate::storage::{OsDisk, open_directory};
@@ -161,7 +161,7 @@ impl QuicRuntime {
     }
 }
 
-impl Provides<QuicRuntime> for World {
+impl Provides<QuicRuntime> for DefaultBackend {
     fn runtime() -> QuicRuntime {
         QuicRuntime::new()
     }
@@ -235,11 +235,12 @@ impl Backend for QuicRuntime {
         address: SocketAddr,
         metrics: Metrics,
     ) -> BoxFuture<'_, io::Result<(SocketAddr, BoxFuture<'static, ()>)>> {
-        let listening = self.tokio.spawn(monitoring::listen(address));
+        let listening = self.tokio.spawn(metrics_server::listen(address));
         Box::pin(async {
             let listener = listening.await.unwrap_or_else(|ended| Err(ended.into()))?;
             let address = listener.local_addr()?;
-            let serving: BoxFuture<'static, ()> = Box::pin(monitoring::serve(listener, metrics));
+            let serving: BoxFuture<'static, ()> =
+                Box::pin(metrics_server::serve(listener, metrics));
             Ok((address, serving))
         })
     }

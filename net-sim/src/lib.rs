@@ -35,8 +35,14 @@
 //! [without tokio's timers](Simulation::without_tokio_timers).
 //! [`Simulation::run_twice`] finds what was overlooked.
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
+#[macro_use]
+mod setters;
+
 pub mod bare;
 #[cfg(feature = "campaign")]
+#[cfg_attr(docsrs, doc(cfg(feature = "campaign")))]
 pub mod campaign;
 mod check;
 pub mod cluster;

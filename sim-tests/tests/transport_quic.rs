@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use smalti::QuicRuntime;
+use smalti::backend::QuicRuntime;
 use smalti_sim_tests::transport_suite::{Case, World};
 
 fn world() -> World {

@@ -3,11 +3,20 @@
 //! Machines never read a clock: [`Instant`] is an argument of every call into them, and wall-clock
 //! time ([`WallTime`]) enters as an input like any other. Timeouts rest on [`Instant`] alone.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "`WallTime` converts to and from `SystemTime` without reading the clock"
+)]
+
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 pub use std::time::Duration;
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+
+/// The end of the year 9999, which `SystemTime` can represent on every platform.
+const WALL_TIME_MAX: Duration = Duration::from_secs(253_402_300_799);
 
 /// A point of a node's monotonic clock: nanoseconds since the node started.
 ///
@@ -63,6 +72,15 @@ impl Sub<Duration> for Instant {
     }
 }
 
+/// Returns the time between two instants, or zero if `earlier` is the later one.
+impl Sub for Instant {
+    type Output = Duration;
+
+    fn sub(self, earlier: Self) -> Duration {
+        self.since(earlier)
+    }
+}
+
 impl fmt::Display for Instant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -113,6 +131,24 @@ impl Add<Duration> for WallTime {
     }
 }
 
+impl From<WallTime> for SystemTime {
+    fn from(time: WallTime) -> Self {
+        // The range of `SystemTime` depends on the platform, and peers choose the value.
+        let since_epoch = Duration::from_micros(time.0).min(WALL_TIME_MAX);
+        Self::UNIX_EPOCH + since_epoch
+    }
+}
+
+/// Rounds down to whole microseconds. A time before 1970 becomes the Unix epoch.
+impl From<SystemTime> for WallTime {
+    fn from(time: SystemTime) -> Self {
+        Self(0)
+            + time
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default()
+    }
+}
+
 fn saturating_nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -129,7 +165,18 @@ mod tests {
         );
         assert_eq!(Instant::ZERO - Duration::from_secs(1), Instant::ZERO);
         assert_eq!(Instant::ZERO.since(Instant::FAR_FUTURE), Duration::ZERO);
+        assert_eq!(Instant::ZERO - Instant::FAR_FUTURE, Duration::ZERO);
         assert_eq!(Instant::ZERO + Duration::MAX, Instant::FAR_FUTURE);
+    }
+
+    #[test]
+    fn wall_time_converts_to_and_from_system_time() {
+        let time = WallTime::from_micros(1_700_000_000_000_001);
+        assert_eq!(WallTime::from(SystemTime::from(time)), time);
+        let latest = SystemTime::from(WallTime::from_micros(u64::MAX));
+        assert_eq!(latest, SystemTime::UNIX_EPOCH + WALL_TIME_MAX);
+        let before = SystemTime::UNIX_EPOCH - Duration::from_secs(1);
+        assert_eq!(WallTime::from(before), WallTime::default());
     }
 
     #[test]

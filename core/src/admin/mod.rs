@@ -2,6 +2,8 @@
 
 pub(crate) mod inspection;
 pub mod metrics;
+#[cfg(feature = "prometheus")]
+mod openmetrics;
 pub(crate) mod operations;
 
 use std::collections::BTreeSet;

@@ -50,6 +50,7 @@ impl<C: Collection> std::error::Error for Lagged<C> {}
 ///
 /// A [`Stream`], which ends when the collection stops on this node.
 #[must_use = "changes are told only to who asks for them"]
+#[doc(alias("watch"))]
 pub struct Changes<C: Collection> {
     follower: Follower,
     collection: PhantomData<fn() -> C>,

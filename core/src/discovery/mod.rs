@@ -24,8 +24,8 @@ pub use renewal::RenewalError;
 pub use smalti_base::wire::{HostAddr, PeerAddr};
 pub use smalti_discovery::{
     BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryVersion, Event,
-    GroupInfo, PeerEntry, PeerInfo, RequestError, SignedPeerEntry, StreamInfo, SyncFailure,
-    VerifiedEntry,
+    GroupInfo, PeerEntry, PeerInfo, Refusal, RequestError, SignedPeerEntry, Status, StreamInfo,
+    SyncFailure, VerifiedEntry,
 };
 pub(crate) use worker::{Listeners, start};
 

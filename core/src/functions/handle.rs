@@ -23,6 +23,7 @@ use crate::tickets::Gates;
 
 /// Serves functions, and calls those of other nodes. A clone is the same node's.
 #[derive(Clone)]
+#[doc(alias("rpc"))]
 pub struct Functions(pub(super) Arc<Shared>);
 
 pub(super) struct Shared {

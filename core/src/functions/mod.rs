@@ -23,6 +23,8 @@ mod dispatcher;
 mod error;
 mod handle;
 mod handler;
+#[cfg(feature = "tower")]
+mod service;
 mod serving;
 mod stats;
 

@@ -83,13 +83,15 @@ pub use query::{Consistency, Queried};
 pub use registry::Groups;
 pub(crate) use registry::{Foundation, start};
 pub(crate) use skipped::SkippedEntries;
-pub use smalti_consensus::bonds::{BondState, Config as BondsConfig, Refusal};
+pub use smalti_consensus::bonds::{
+    BondInfo, BondState, Config as BondsConfig, ConfigError as BondsConfigError, Refusal,
+};
 pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};
 pub use smalti_consensus::{
     ApplyContext, Config as ConsensusConfig, ConfigError, Conflict, Difference, Generation, Index,
-    LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, Term,
-    TransferError, Version,
+    LeadershipPreference, ParsePositionError, Position as Cursor, RestoreError, Role, StorageClass,
+    StorageError, Term, TransferError, Version,
 };
 pub use view::{Bond, Bonds, Committed, Condition, GroupStatus, IndexRange, LeaderCondition, When};
 

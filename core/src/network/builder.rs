@@ -17,7 +17,7 @@ use smalti_discovery::{BootstrapPeer, ConfigBuilder, OneOrMany};
 use super::config::Config;
 use super::handle::{Error, Network};
 use super::name::Naming;
-use super::{Backend, Provides, World};
+use super::{Backend, Build};
 use crate::relays::RelayMode;
 
 /// A builder that configures and starts a node.
@@ -321,20 +321,18 @@ impl NetworkBuilder {
         self
     }
 
-    /// Starts the node, with `smalti` over QUIC on the tokio runtime of the caller. It is done when the node listens, and waits for no
-    /// peer. Nothing is to be said for `R`.
+    /// Starts the node over QUIC on the current tokio runtime.
+    ///
+    /// The future completes once the node is listening. It does not wait for any peer.
     ///
     /// # Errors
-    /// [`Error`] where the configuration makes no sense, the data directory cannot be used, or no address can be bound.
+    /// Returns an [`Error`] if a setting is invalid, the data directory cannot be used, or no
+    /// address can be bound.
     ///
     /// # Panics
-    /// Outside of a tokio runtime whose time and I/O drivers are enabled.
-    pub async fn build<R: Backend>(self) -> Result<Network, Error>
-    where
-        World: Provides<R>,
-    {
-        let runtime: Arc<dyn Backend> = Arc::new(World::runtime());
-        self.build_on(runtime).await
+    /// If the future is polled outside a tokio runtime with the time and I/O drivers enabled.
+    pub fn build<B>(self) -> Build<B> {
+        Build::new(self)
     }
 
     /// Starts the node on `runtime`. It never waits for peers: it is done when the node listens.

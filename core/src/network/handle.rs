@@ -20,7 +20,7 @@ use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
 use crate::functions::Functions;
 use crate::groups::{Backup, GroupCredentials, Groups, Operation};
-use crate::network::{Backend, Provides, World};
+use crate::network::Build;
 use crate::runtime::{BindError, Endpoint};
 use crate::store::Store;
 use crate::streams::Streams;
@@ -133,8 +133,10 @@ pub(crate) struct Parts {
 }
 
 impl Network {
-    /// Starts a node of the network `id` with all defaults: a new identity, on all interfaces, at a free port. It needs neither peers
-    /// nor a way to the outside, and waits for no peer. Nothing is to be said for `R`: see [`NetworkBuilder::build`].
+    /// Starts a node of the network `id` with the default settings.
+    ///
+    /// The node has a new identity and listens on all interfaces at a free port. The future does
+    /// not wait for any peer.
     ///
     /// The network has no secret, so any host that knows or guesses `id` can join, and the node
     /// logs a warning. In production, use [`NetworkBuilder::with_network_secret`].
@@ -144,11 +146,9 @@ impl Network {
     ///
     /// # Panics
     /// Outside of a tokio runtime whose time and I/O drivers are enabled.
-    pub async fn new<R: Backend>(id: impl Into<NetworkId>) -> Result<Self, Error>
-    where
-        World: Provides<R>,
-    {
-        NetworkBuilder::new(id).build().await
+    #[expect(clippy::new_ret_no_self, reason = "the future resolves to the node")]
+    pub fn new<B>(id: impl Into<NetworkId>) -> Build<B> {
+        NetworkBuilder::new(id).build()
     }
 
     /// Configures a node of the network `id`, which [`build`](NetworkBuilder::build) starts.

@@ -26,6 +26,8 @@ pub use nearby::{DirectoryKeys, Nearby, Presence};
 use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::HostAddr;
 use smalti_discovery::PeerEntry;
+pub use smalti_discovery::paths::{Route, Way};
+#[doc(hidden)]
 pub use stores::{OpenStore, Stores};
 use tokio::sync::oneshot;
 pub use transport::{

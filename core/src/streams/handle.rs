@@ -46,6 +46,7 @@ impl Protocol for Subscriptions {
 
 /// Produces and consumes streams of messages. A clone is the same node's.
 #[derive(Clone)]
+#[doc(alias("pubsub", "topic"))]
 pub struct Streams(pub(super) Arc<Shared>);
 
 pub(super) struct Shared {

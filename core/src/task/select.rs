@@ -27,27 +27,27 @@ use std::task::Poll;
 #[macro_export]
 macro_rules! select {
     ($p0:pat = $f0:expr => $b0:expr, $p1:pat = $f1:expr => $b1:expr $(,)?) => {{
-        let first = $crate::select::of2(::std::pin::pin!($f0), ::std::pin::pin!($f1)).await;
+        let first = $crate::__select::of2(::std::pin::pin!($f0), ::std::pin::pin!($f1)).await;
         match first {
-            $crate::select::Of2::A($p0) => $b0,
-            $crate::select::Of2::B($p1) => $b1,
+            $crate::__select::Of2::A($p0) => $b0,
+            $crate::__select::Of2::B($p1) => $b1,
         }
     }};
     ($p0:pat = $f0:expr => $b0:expr, $p1:pat = $f1:expr => $b1:expr, $p2:pat = $f2:expr => $b2:expr $(,)?) => {{
-        let first = $crate::select::of3(
+        let first = $crate::__select::of3(
             ::std::pin::pin!($f0),
             ::std::pin::pin!($f1),
             ::std::pin::pin!($f2),
         )
         .await;
         match first {
-            $crate::select::Of3::A($p0) => $b0,
-            $crate::select::Of3::B($p1) => $b1,
-            $crate::select::Of3::C($p2) => $b2,
+            $crate::__select::Of3::A($p0) => $b0,
+            $crate::__select::Of3::B($p1) => $b1,
+            $crate::__select::Of3::C($p2) => $b2,
         }
     }};
     ($p0:pat = $f0:expr => $b0:expr, $p1:pat = $f1:expr => $b1:expr, $p2:pat = $f2:expr => $b2:expr, $p3:pat = $f3:expr => $b3:expr $(,)?) => {{
-        let first = $crate::select::of4(
+        let first = $crate::__select::of4(
             ::std::pin::pin!($f0),
             ::std::pin::pin!($f1),
             ::std::pin::pin!($f2),
@@ -55,14 +55,14 @@ macro_rules! select {
         )
         .await;
         match first {
-            $crate::select::Of4::A($p0) => $b0,
-            $crate::select::Of4::B($p1) => $b1,
-            $crate::select::Of4::C($p2) => $b2,
-            $crate::select::Of4::D($p3) => $b3,
+            $crate::__select::Of4::A($p0) => $b0,
+            $crate::__select::Of4::B($p1) => $b1,
+            $crate::__select::Of4::C($p2) => $b2,
+            $crate::__select::Of4::D($p3) => $b3,
         }
     }};
     ($p0:pat = $f0:expr => $b0:expr, $p1:pat = $f1:expr => $b1:expr, $p2:pat = $f2:expr => $b2:expr, $p3:pat = $f3:expr => $b3:expr, $p4:pat = $f4:expr => $b4:expr $(,)?) => {{
-        let first = $crate::select::of5(
+        let first = $crate::__select::of5(
             ::std::pin::pin!($f0),
             ::std::pin::pin!($f1),
             ::std::pin::pin!($f2),
@@ -71,15 +71,15 @@ macro_rules! select {
         )
         .await;
         match first {
-            $crate::select::Of5::A($p0) => $b0,
-            $crate::select::Of5::B($p1) => $b1,
-            $crate::select::Of5::C($p2) => $b2,
-            $crate::select::Of5::D($p3) => $b3,
-            $crate::select::Of5::E($p4) => $b4,
+            $crate::__select::Of5::A($p0) => $b0,
+            $crate::__select::Of5::B($p1) => $b1,
+            $crate::__select::Of5::C($p2) => $b2,
+            $crate::__select::Of5::D($p3) => $b3,
+            $crate::__select::Of5::E($p4) => $b4,
         }
     }};
     ($p0:pat = $f0:expr => $b0:expr, $p1:pat = $f1:expr => $b1:expr, $p2:pat = $f2:expr => $b2:expr, $p3:pat = $f3:expr => $b3:expr, $p4:pat = $f4:expr => $b4:expr, $p5:pat = $f5:expr => $b5:expr $(,)?) => {{
-        let first = $crate::select::of6(
+        let first = $crate::__select::of6(
             ::std::pin::pin!($f0),
             ::std::pin::pin!($f1),
             ::std::pin::pin!($f2),
@@ -89,12 +89,12 @@ macro_rules! select {
         )
         .await;
         match first {
-            $crate::select::Of6::A($p0) => $b0,
-            $crate::select::Of6::B($p1) => $b1,
-            $crate::select::Of6::C($p2) => $b2,
-            $crate::select::Of6::D($p3) => $b3,
-            $crate::select::Of6::E($p4) => $b4,
-            $crate::select::Of6::F($p5) => $b5,
+            $crate::__select::Of6::A($p0) => $b0,
+            $crate::__select::Of6::B($p1) => $b1,
+            $crate::__select::Of6::C($p2) => $b2,
+            $crate::__select::Of6::D($p3) => $b3,
+            $crate::__select::Of6::E($p4) => $b4,
+            $crate::__select::Of6::F($p5) => $b5,
         }
     }};
 }

@@ -22,7 +22,7 @@ use axum::{Json, Router};
 use futures_util::{Stream, StreamExt};
 use serde::{Deserialize, Serialize};
 use smalti::collections::{Map, MapChange, MapWriter, OpenError, View};
-use smalti::{Network, WriterDef, collection};
+use smalti::{Network, collection, declare::WriterDef};
 
 collection! {
     /// All flags, by name.

@@ -1,7 +1,7 @@
 //! A node of the exchange.
 
 use smalti::groups::{Group, GroupKey, JoinError, Pending};
-use smalti::{Network, Producer, Weak};
+use smalti::{Consistency::Weak, Network, Producer};
 use tokio::sync::mpsc;
 
 use crate::book::Order;

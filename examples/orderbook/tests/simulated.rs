@@ -38,10 +38,7 @@ async fn reads_the_tape(network: Network) -> AppResult {
 fn every_order_is_matched_once_while_matchers_die() {
     check(5, |seed| {
         let links = FaultPlan::swarm(&mut Streams::new(seed).stream("plan")).links;
-        let mut exchange = Simulation::new(seed).faults(FaultPlan {
-            links,
-            ..FaultPlan::default()
-        });
+        let mut exchange = Simulation::new(seed).faults(FaultPlan::default().with_links(links));
         for name in MATCHERS {
             exchange = exchange.service(name, matches);
         }

@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use smalti::QuicRuntime;
-use smalti::transport::QuicEndpoint;
+use smalti::backend::QuicEndpoint;
+use smalti::backend::QuicRuntime;
 use smalti_base::id::SecretKey;
 use smalti_base::wire::Alpn;
 use smalti_core::runtime::{Endpoint, EndpointConfig};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use smalti::QuicRuntime;
+use smalti::backend::QuicRuntime;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::time::{Instant as NodeInstant, WallTime};
 use smalti_consensus::{Recovered, Storage, StorageError, Write};

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use smalti::groups::{
     ApplyContext, ConsensusConfig, Group, GroupKey, Serialized, StateMachine, Storage,
 };
-use smalti::{Network, Strong, UniqueId, discovery, unique_id};
+use smalti::{Consistency::Strong, Network, UniqueId, discovery, unique_id};
 use tokio::runtime::Runtime;
 
 use self::bare::{Quorum, ScratchFile};

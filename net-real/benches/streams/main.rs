@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::SinkExt;
+use smalti::backend::QuicEndpoint;
 use smalti::streams::Raw;
-use smalti::transport::QuicEndpoint;
 use smalti::*;
 use smalti_base::wire::Alpn;
 use smalti_core::discovery::Config;
@@ -236,7 +236,7 @@ fn bind(name: &str) -> (SecretKey, Arc<QuicEndpoint>) {
         addresses: vec![loopback()],
         protocols: vec![PROTOCOL],
     };
-    let endpoint = QuicRuntime::new().bind_quic(config);
+    let endpoint = smalti::backend::QuicRuntime::new().bind_quic(config);
     (secret_key, endpoint.expect("loopback has a free port"))
 }
 

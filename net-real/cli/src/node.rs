@@ -1,7 +1,7 @@
 //! `smalti node`: a node without an application.
 
 use smalti::discovery::Config;
-use smalti::time::Duration;
+use smalti::primitives::Duration;
 use smalti::{Network, NetworkBuilder, standalone};
 
 use crate::args::{CommonArguments, NodeArguments};

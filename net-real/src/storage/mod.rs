@@ -43,7 +43,7 @@ pub use redb_storage::RedbStorage;
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_consensus::StorageError;
 
-use crate::runtime::{Disk, OpenStore};
+use smalti_core::runtime::{Disk, OpenStore};
 
 /// Opens the store in the data directory that `disk` is, for a node of `network`; makes it where there is none.
 ///

@@ -35,6 +35,7 @@ mod jwt;
 mod keys;
 mod rsa;
 #[cfg(feature = "tdx")]
+#[cfg_attr(docsrs, doc(cfg(feature = "tdx")))]
 pub mod tdx;
 mod token;
 

@@ -5,7 +5,7 @@
 //! chosen by ALPN (RFC 7301). What limits it is in [`Tuning`].
 //!
 //! An endpoint is put together from [`EndpointParts`]. In production they come from
-//! [`QuicRuntime`](crate::QuicRuntime): ring's cryptography, the system's clock and a UDP socket. A simulator
+//! [`QuicRuntime`](crate::backend::QuicRuntime): ring's cryptography, the system's clock and a UDP socket. A simulator
 //! gives others, and everything above them is the same.
 
 mod accept;

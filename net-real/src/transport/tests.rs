@@ -16,7 +16,7 @@ use smalti_core::runtime::{
 
 use super::identity::certified_key;
 use super::{QuicEndpoint, Tuning, socket};
-use crate::QuicRuntime;
+use crate::backend::QuicRuntime;
 
 const PROTOCOL: Alpn = Alpn::new("/test/1");
 

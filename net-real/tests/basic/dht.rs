@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainline::Testnet;
-use smalti::{Network, QuicRuntime};
+use smalti::{Network, backend::QuicRuntime};
 use tokio::net::UdpSocket;
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::SinkExt;
-use smalti::{Network, NetworkBuilder, QuicRuntime};
+use smalti::{Network, NetworkBuilder, backend::QuicRuntime};
 use tokio::time::timeout;
 
 use crate::router::{Lets, Router};

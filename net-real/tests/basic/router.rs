@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
-use smalti::transport::udp::{RecvMeta, Transmit};
-use smalti::transport::{AsyncUdpSocket, UdpPoller};
+use smalti::backend::udp::{RecvMeta, Transmit};
+use smalti::backend::{AsyncUdpSocket, UdpPoller};
 
 /// Whose packets a router lets in.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use smalti::QuicRuntime;
+use smalti::backend::QuicRuntime;
 use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::wire::{Alpn, HELLO_EXPORTER_LABEL, Hello, HelloContext, Side, encode_frame};
 use smalti_core::Network;

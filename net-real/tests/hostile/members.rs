@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti::QuicRuntime;
+use smalti::backend::QuicRuntime;
 use smalti_base::Machine;
 use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};

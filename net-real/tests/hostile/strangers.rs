@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
-use smalti::QuicRuntime;
+use smalti::backend::QuicRuntime;
 use smalti_base::id::SecretKey;
 use smalti_base::wire::{Alpn, PeerAddr};
 use smalti_core::discovery::Config;
-use smalti_core::metrics::RefusalReason;
+use smalti_core::monitoring::RefusalReason;
 use smalti_core::network::CloseCode;
 use smalti_core::runtime::{
     Connection, ConnectionError, DialError, EndpointConfig, StreamError, Transport,

@@ -47,6 +47,12 @@ pub struct Context<I, T> {
     pub(super) trace: Trace,
 }
 
+impl<I, T> std::fmt::Debug for Context<I, T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Context").finish_non_exhaustive()
+    }
+}
+
 impl<I, T> Context<I, T> {
     /// The present.
     #[must_use]

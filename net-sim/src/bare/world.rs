@@ -45,6 +45,12 @@ pub struct World<M: Machine, E: Environment<M>> {
     effort: Effort,
 }
 
+impl<M: Machine, E: Environment<M>> std::fmt::Debug for World<M, E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("World").finish_non_exhaustive()
+    }
+}
+
 impl<M: Machine, E: Environment<M>> World<M, E> {
     /// A world without nodes and without faults.
     #[must_use]

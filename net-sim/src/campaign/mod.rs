@@ -165,6 +165,12 @@ pub struct Campaign<'a> {
     program: String,
 }
 
+impl<'a> std::fmt::Debug for Campaign<'a> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Campaign").finish_non_exhaustive()
+    }
+}
+
 impl<'a> Campaign<'a> {
     /// Does what was asked for. `true` where no seed failed.
     ///

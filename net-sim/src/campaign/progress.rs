@@ -10,6 +10,12 @@ pub struct Progress {
     bar: ProgressBar,
 }
 
+impl std::fmt::Debug for Progress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Progress").finish_non_exhaustive()
+    }
+}
+
 impl Progress {
     /// Begins, for so many seeds under this name.
     pub fn new(name: &'static str, seeds: u64) -> Self {

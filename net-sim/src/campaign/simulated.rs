@@ -11,6 +11,12 @@ pub struct Simulated<F> {
     simulation: F,
 }
 
+impl<F> std::fmt::Debug for Simulated<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Simulated").finish_non_exhaustive()
+    }
+}
+
 impl<F: Fn(u64) -> Simulation + Sync> Simulated<F> {
     /// The scenario `name`, which shows what `description` says in one line.
     pub const fn new(name: &'static str, description: &'static str, simulation: F) -> Self {

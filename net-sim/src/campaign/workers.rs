@@ -40,6 +40,12 @@ pub struct Finished<R> {
     pub taken: Duration,
 }
 
+impl<R> std::fmt::Debug for Finished<R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Finished").finish_non_exhaustive()
+    }
+}
+
 /// Runs `work` for every seed, in `order`, on `jobs` threads that start now and end with it, and
 /// hands each result to `finished` on this thread as it comes. Where `finished` fails, the seeds not yet begun are left out.
 pub fn for_each_seed<R: Send, E>(

@@ -18,6 +18,12 @@ use crate::trace::{EventKind, digest};
 #[derive(Clone)]
 pub struct Control(pub(super) Run);
 
+impl std::fmt::Debug for Control {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Control").finish_non_exhaustive()
+    }
+}
+
 /// The names of one or several hosts.
 pub trait HostNames {
     /// The names, one by one.

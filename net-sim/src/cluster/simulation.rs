@@ -103,6 +103,12 @@ pub struct Simulation {
     pub(super) real_stores: bool,
 }
 
+impl std::fmt::Debug for Simulation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Simulation").finish_non_exhaustive()
+    }
+}
+
 impl Simulation {
     /// A simulation without hosts and without faults. Packets take 5 ms at least and 10 ms on average.
     #[must_use]

@@ -33,6 +33,7 @@ use crate::rng::{self, Streams};
 
 /// What goes wrong on a disk, and how slow it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DiskFaults {
     /// How many reads in a million fail.
     pub read_error_ppm: u32,
@@ -49,6 +50,17 @@ pub struct DiskFaults {
     pub access: (Duration, Duration),
     /// The least and the most that a sync takes.
     pub sync: (Duration, Duration),
+}
+
+setters! {
+    DiskFaults;
+    with_read_error_ppm(read_error_ppm: u32);
+    with_write_error_ppm(write_error_ppm: u32);
+    with_sync_error_ppm(sync_error_ppm: u32);
+    with_capacity_bytes(capacity_bytes: impl Into<Option<u64>>);
+    with_sector_len(sector_len: u32);
+    with_access(access: (Duration, Duration));
+    with_sync(sync: (Duration, Duration));
 }
 
 impl Default for DiskFaults {

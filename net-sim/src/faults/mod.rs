@@ -54,6 +54,7 @@ impl Default for Latency {
 
 /// How the network treats the packets of one direction of a path. Probabilities are in parts per million.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct LinkFaults {
     /// How long packets take.
     pub latency: Latency,
@@ -69,6 +70,17 @@ pub struct LinkFaults {
     pub corrupt_ppm: u32,
     /// Bytes per second that fit through; packets above wait. `None`: any number.
     pub bandwidth: Option<u64>,
+}
+
+setters! {
+    LinkFaults;
+    with_latency(latency: Latency);
+    with_loss_ppm(loss_ppm: u32);
+    with_duplicate_ppm(duplicate_ppm: u32);
+    with_reorder_ppm(reorder_ppm: u32);
+    with_reorder_delay(reorder_delay: Duration);
+    with_corrupt_ppm(corrupt_ppm: u32);
+    with_bandwidth(bandwidth: impl Into<Option<u64>>);
 }
 
 impl LinkFaults {

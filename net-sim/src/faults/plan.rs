@@ -26,6 +26,7 @@ pub struct Churn {
 /// The default has none. [`swarm`](Self::swarm) draws: a run in which everything goes wrong at once finds
 /// less than many in which a few things do, each time others (Groce et al., Swarm Testing, ISSTA 2012).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct FaultPlan {
     /// How the network treats packets.
     pub links: LinkFaults,
@@ -60,6 +61,26 @@ pub struct FaultPlan {
     pub jumps: Option<Churn>,
     /// The first so many nodes neither crash nor pause nor slow down, and their disks are well, for example the one that others start from.
     pub spared: u32,
+}
+
+setters! {
+    FaultPlan;
+    with_links(links: LinkFaults);
+    with_partitions(partitions: impl Into<Option<Churn>>);
+    with_one_way(one_way: impl Into<Option<Churn>>);
+    with_flapping(flapping: impl Into<Option<Churn>>);
+    with_crashes(crashes: impl Into<Option<Churn>>);
+    with_blackouts(blackouts: impl Into<Option<Churn>>);
+    with_pauses(pauses: impl Into<Option<Churn>>);
+    with_slow_nodes(slow_nodes: impl Into<Option<Churn>>);
+    with_failed_syncs(failed_syncs: impl Into<Option<Churn>>);
+    with_failed_writes(failed_writes: impl Into<Option<Churn>>);
+    with_slow_disks(slow_disks: impl Into<Option<Churn>>);
+    with_full_disks(full_disks: impl Into<Option<Churn>>);
+    with_drift_ppm_max(drift_ppm_max: u32);
+    with_offset_max(offset_max: Duration);
+    with_jumps(jumps: impl Into<Option<Churn>>);
+    with_spared(spared: u32);
 }
 
 /// Events of one schedule, at most: a plan whose faults come every nanosecond is cut short.

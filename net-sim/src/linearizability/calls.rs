@@ -53,6 +53,12 @@ use crate::history::{ClientId, History};
 /// ```
 pub struct Calls<Op, Output, State>(Rc<Inner<Op, Output, State>>);
 
+impl<Op, Output, State> Debug for Calls<Op, Output, State> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Calls").finish_non_exhaustive()
+    }
+}
+
 struct Inner<Op, Output, State> {
     object: Object<Op, Output, State>,
     history: RefCell<History<Op, Output>>,

@@ -95,14 +95,14 @@ fn money_is_neither_lost_nor_made_while_tellers_crash() {
                 counted.set(0);
                 auditor(network, counted.clone())
             })
-            .faults(FaultPlan {
-                crashes: Some(Churn {
-                    every: Duration::from_secs(10),
-                    lasts: Duration::from_secs(3),
-                }),
-                spared: 1,
-                ..FaultPlan::default()
-            });
+            .faults(
+                FaultPlan::default()
+                    .with_crashes(Churn {
+                        every: Duration::from_secs(10),
+                        lasts: Duration::from_secs(3),
+                    })
+                    .with_spared(1),
+            );
         for (first, name) in [(0, "ann"), (1, "bob"), (2, "eve")] {
             let made = made.clone();
             simulation =

@@ -50,7 +50,13 @@ async fn live(
         if is_new && group.status().is_online && group.execute(line.clone()).await.is_ok() {
             notes.acknowledge(line.clone());
         }
-        notes.keep(name, group.query((), smalti_core::Weak).await?.result);
+        notes.keep(
+            name,
+            group
+                .query((), smalti_core::Consistency::Weak)
+                .await?
+                .result,
+        );
         sleep(Duration::from_millis(100)).await;
     }
     Ok(())

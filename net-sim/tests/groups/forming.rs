@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use smalti_core::groups::{ConsensusConfig, Group, GroupEvent, NoOp, QueryError, Storage, Waiting};
-use smalti_core::{NetworkBuilder, Strong, Weak};
+use smalti_core::{Consistency::Strong, Consistency::Weak, NetworkBuilder};
 use smalti_sim::{AppResult, Simulation};
 
 use crate::journal::{Journal, Line, Notes, join, join_with, key, write};

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::groups::{CommandError, JoinError, Stopped};
-use smalti_core::{Strong, Weak};
+use smalti_core::{Consistency::Strong, Consistency::Weak};
 use smalti_sim::{Control, Simulation};
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::groups::{CommandError, Discarded, GenerationChange, Serialized};
-use smalti_core::{Network, Weak};
+use smalti_core::{Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 

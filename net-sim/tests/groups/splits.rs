@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use smalti_base::id::PeerId;
 use smalti_core::groups::{ConsensusConfig, Storage};
-use smalti_core::{Network, Strong, Weak};
+use smalti_core::{Consistency::Strong, Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 

@@ -102,11 +102,7 @@ fn one_node_at_a_time_holds_a_key_while_nodes_crash() {
         let crashes = Some(NOW_AND_THEN);
         workers(
             seed,
-            FaultPlan {
-                crashes,
-                spared: 1,
-                ..FaultPlan::default()
-            },
+            FaultPlan::default().with_crashes(crashes).with_spared(1),
         )
     });
 }
@@ -117,11 +113,9 @@ fn one_node_at_a_time_holds_a_key_while_nodes_are_cut_off() {
         let partitions = Some(NOW_AND_THEN);
         workers(
             seed,
-            FaultPlan {
-                partitions,
-                spared: 1,
-                ..FaultPlan::default()
-            },
+            FaultPlan::default()
+                .with_partitions(partitions)
+                .with_spared(1),
         )
     });
 }

@@ -27,22 +27,15 @@ const CHURN: Churn = Churn {
 
 /// Crashes of all hosts but the first ones.
 fn crashes(spared: u32) -> FaultPlan {
-    FaultPlan {
-        crashes: Some(CHURN),
-        spared,
-        ..FaultPlan::default()
-    }
+    FaultPlan::default().with_crashes(CHURN).with_spared(spared)
 }
 
 /// Partitions that last for about so many seconds.
 fn partitions(lasts: u64) -> FaultPlan {
-    FaultPlan {
-        partitions: Some(Churn {
-            lasts: Duration::from_secs(lasts),
-            ..CHURN
-        }),
-        ..FaultPlan::default()
-    }
+    FaultPlan::default().with_partitions(Churn {
+        lasts: Duration::from_secs(lasts),
+        ..CHURN
+    })
 }
 
 /// Has `check` find the bug, which shows by these words.

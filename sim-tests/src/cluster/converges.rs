@@ -40,10 +40,7 @@ impl Scenario for Converges {
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let plan = FaultPlan {
-            links: draw_faults(&Streams::new(seed)).links,
-            ..FaultPlan::default()
-        };
+        let plan = FaultPlan::default().with_links(draw_faults(&Streams::new(seed)).links);
         let drawn = vec![format!("{plan:?}")];
         let hosts = options.nodes(HOSTS) as usize;
         let (catalogs, findings) = (

@@ -16,7 +16,7 @@ use smalti_core::groups::{
     Index, JoinError, Queried, QueryError, Recovery, Stopped, Storage, Version,
 };
 use smalti_core::network::Error as NetworkError;
-use smalti_core::{Network, Strong, Weak, watch};
+use smalti_core::{Consistency::Strong, Consistency::Weak, Network, watch};
 use smalti_sim::history::ClientId;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;

@@ -92,20 +92,14 @@ impl Scenario for Late {
         let drawn = vec![format!("{entries} entries behind, {config:?}")];
         let level_within =
             LEVEL_WITHIN + LEVEL_WITHIN_EACH * u32::try_from(entries).unwrap_or(u32::MAX);
-        let links = LinkFaults {
-            latency: Latency {
-                min: Duration::from_micros(50),
-                mean: Duration::from_micros(500),
-                max: Duration::from_millis(3),
-            },
-            ..LinkFaults::default()
-        };
+        let links = LinkFaults::default().with_latency(Latency {
+            min: Duration::from_micros(50),
+            mean: Duration::from_micros(500),
+            max: Duration::from_millis(3),
+        });
         let mut simulation = Simulation::new(seed)
             .without_tokio_timers()
-            .faults(FaultPlan {
-                links,
-                ..FaultPlan::default()
-            })
+            .faults(FaultPlan::default().with_links(links))
             .duration(level_within * 40);
         let board = Board {
             late: simulation.peer_id(&name(FIRST)),

@@ -125,11 +125,9 @@ impl Plan {
                 Latency { min, mean, max }
             }
         };
-        let links = LinkFaults {
-            latency,
-            loss_ppm: below(&mut rng, 2) as u32 * 10_000,
-            ..LinkFaults::default()
-        };
+        let links = LinkFaults::default()
+            .with_latency(latency)
+            .with_loss_ppm(below(&mut rng, 2) as u32 * 10_000);
         let join_over = match below(&mut rng, 4) {
             0 => Duration::ZERO,
             1 => Duration::from_secs(1),

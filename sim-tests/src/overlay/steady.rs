@@ -110,12 +110,10 @@ struct Absence {
 
 impl Plan {
     fn draw(rng: &mut ChaCha8Rng, nodes: u32) -> Self {
-        let links = LinkFaults {
-            latency: Latency::default(),
-            // None in half of the runs.
-            loss_ppm: below(rng, 2) as u32 * 10_000,
-            ..LinkFaults::default()
-        };
+        // Half of the runs have no packet loss.
+        let links = LinkFaults::default()
+            .with_latency(Latency::default())
+            .with_loss_ppm(below(rng, 2) as u32 * 10_000);
         let mut joins: Vec<_> = (0..nodes)
             .map(|_| SimTime::from(between(rng, Duration::ZERO, JOIN_OVER)))
             .collect();

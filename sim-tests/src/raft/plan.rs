@@ -373,14 +373,11 @@ type DrawFaults<'a> =
 
 /// A network at its best.
 pub(super) fn quiet() -> LinkFaults {
-    LinkFaults {
-        latency: Latency {
-            min: Duration::from_millis(1),
-            mean: Duration::from_millis(2),
-            max: Duration::from_millis(5),
-        },
-        ..LinkFaults::default()
-    }
+    LinkFaults::default().with_latency(Latency {
+        min: Duration::from_millis(1),
+        mean: Duration::from_millis(2),
+        max: Duration::from_millis(5),
+    })
 }
 
 /// Has members that catch up ask anew sooner than by default. Requests are lost, and the member that was asked is paused: others are asked in

@@ -189,11 +189,7 @@ impl Trials {
             event(*until, Fault::EndPartition),
         ];
         if let Some(far_apart) = self.far_apart {
-            let slow = LinkFaults {
-                latency: far_apart.latency,
-                loss_ppm: 0,
-                ..links
-            };
+            let slow = links.with_latency(far_apart.latency).with_loss_ppm(0);
             for (one, other) in pairs(left, right) {
                 for (from, to) in [(one, other), (other, one)] {
                     let at = |at, links| FaultEvent {
@@ -276,11 +272,7 @@ pub(super) fn slow_paths(
             } else {
                 (other, node)
             };
-            let slow = LinkFaults {
-                latency,
-                loss_ppm: 0,
-                ..links
-            };
+            let slow = links.with_latency(latency).with_loss_ppm(0);
             faults.push((Duration::ZERO, Fault::Path(from, to, slow)));
             faults.push((lasts, Fault::Path(from, to, links)));
         }

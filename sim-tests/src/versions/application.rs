@@ -12,7 +12,7 @@ use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map, Value, WriteError};
 use smalti_core::groups::{CommandError, ConsensusConfig, GroupKey, StateMachine, Storage};
-use smalti_core::{Network, Strong};
+use smalti_core::{Consistency::Strong, Network};
 use smalti_messaging::datum::Datum;
 
 use super::told::{Place, Said};
@@ -148,7 +148,7 @@ async fn count<V: Version>(
                 Err(error) => return Err(format!("a new command: {error}").into()),
             }
         }
-        if let Ok(counts) = group.query((), smalti_core::Weak).await {
+        if let Ok(counts) = group.query((), smalti_core::Consistency::Weak).await {
             board.hear(Said::Holds(Place::Group, counts.result));
         }
         tokio::time::sleep(PAUSE).await;

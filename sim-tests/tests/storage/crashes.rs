@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti::storage::RedbStorage;
+use smalti::backend::RedbStorage;
 use smalti_consensus::{Storage, StorageError};
 use smalti_sim::disk::{DiskFaults, SimDisk};
 use smalti_sim::rng::Streams;
@@ -32,10 +32,11 @@ impl Run {
         let streams = Streams::new(seed);
         let disk = SimDisk::new(&streams);
         let mut rng = streams.stream("test");
-        disk.set_faults(DiskFaults {
-            sector_len: if rng.random() { 512 } else { 4_096 },
-            ..DiskFaults::default()
-        });
+        disk.set_faults(DiskFaults::default().with_sector_len(if rng.random() {
+            512
+        } else {
+            4_096
+        }));
         Self {
             disk,
             rng,

@@ -67,22 +67,17 @@ fn most_fail_for_the_disk(failures: impl Iterator<Item = StorageError>) {
 
 #[test]
 fn a_store_whose_sync_failed_is_closed_and_loses_nothing_of_before() {
-    let faults = DiskFaults {
-        sync_error_ppm: 200_000,
-        ..DiskFaults::default()
-    };
+    let faults = DiskFaults::default().with_sync_error_ppm(200_000);
     let failures = (0..60).filter_map(|seed| fail(seed, &faults));
     most_fail_for_the_disk(failures);
 }
 
 #[test]
 fn a_store_whose_disk_fails_now_and_then_is_closed_and_loses_nothing_of_before() {
-    let faults = DiskFaults {
-        read_error_ppm: 20_000,
-        write_error_ppm: 20_000,
-        sync_error_ppm: 20_000,
-        ..DiskFaults::default()
-    };
+    let faults = DiskFaults::default()
+        .with_read_error_ppm(20_000)
+        .with_write_error_ppm(20_000)
+        .with_sync_error_ppm(20_000);
     let failures = (100..160).filter_map(|seed| fail(seed, &faults));
     most_fail_for_the_disk(failures);
 }
@@ -93,10 +88,8 @@ fn a_full_disk_is_called_full_and_loses_nothing_of_before() {
     let mut store = run.recover().expect("it is made");
     run.work(&mut store, 20).expect("there is room");
     let used = run.disk.contents(crate::FILE).map_or(0, |file| file.len());
-    run.disk.set_faults(DiskFaults {
-        capacity_bytes: Some(used as u64 + 100_000),
-        ..DiskFaults::default()
-    });
+    run.disk
+        .set_faults(DiskFaults::default().with_capacity_bytes(Some(used as u64 + 100_000)));
     // The file has room for some before it has to grow.
     let filled = (0..1_000).try_for_each(|number| {
         let position = Position {

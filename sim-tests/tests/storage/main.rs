@@ -10,7 +10,7 @@ mod script;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use smalti::storage::RedbStorage;
+use smalti::backend::RedbStorage;
 use smalti_base::id::{GroupId, SecretKey};
 use smalti_consensus::{Recovered, Storage, StorageError};
 use smalti_sim::disk::SimDisk;

@@ -159,6 +159,21 @@ impl From<&str> for SecretKey {
     }
 }
 
+/// Parses exactly 64 hexadecimal digits, as printed by `smalti secret`.
+///
+/// Unlike `From<&str>`, which hashes any other string, parsing rejects a truncated or empty key.
+impl std::str::FromStr for SecretKey {
+    type Err = hex::ParseIdError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bytes = hex::decode(text.as_bytes()).ok_or_else(|| hex::ParseIdError {
+            what: "secret key",
+            chars: text.chars().count(),
+        })?;
+        Ok(Self::from_bytes(bytes))
+    }
+}
+
 impl fmt::Debug for SecretKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SecretKey(..)")
@@ -168,6 +183,14 @@ impl fmt::Debug for SecretKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn secret_key_parses_only_64_hexadecimal_digits() {
+        let digits = "07".repeat(32);
+        assert_eq!(digits.parse::<SecretKey>().unwrap().as_bytes(), &[7; 32]);
+        assert!(digits[1..].parse::<SecretKey>().is_err());
+        assert!("".parse::<SecretKey>().is_err());
+    }
 
     #[test]
     fn signatures_verify_for_their_peer_and_message_only() {

@@ -53,6 +53,7 @@ const UNREACHABLE: Duration = Duration::from_secs(1);
 ///
 /// Each call goes to one handler: of two drawn at random, to the one that is expected to be done sooner. It is tried again at another one where the first cannot have begun; where it may have,
 /// only for functions that are declared idempotent, and for calls [with a key](Self::with_key).
+#[doc(alias("rpc", "client"))]
 pub struct Caller<Q, R, E> {
     core: Arc<Core>,
     timeout: Duration,

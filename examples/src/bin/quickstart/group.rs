@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use smalti::discovery::PeerAddr;
 use smalti::groups::{ApplyContext, Group, GroupKey, Serialized, StateMachine};
-use smalti::{Strong, UniqueId, unique_id};
+use smalti::{Consistency::Strong, UniqueId, unique_id};
 
 use crate::Result;
 use crate::node::Node;

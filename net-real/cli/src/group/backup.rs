@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use smalti::groups::Backup;
-use smalti::time::{Duration, WallTime};
+use smalti::primitives::{Duration, WallTime};
 
 use super::credentials::explain;
 use super::plan::{candidate, find, leader};

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use smalti::PeerId;
-use smalti::time::Duration;
+use smalti::primitives::Duration;
 
 use crate::observer::{Function, Group, Member, Peer, Report, Stream};
 

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use smalti::backend::Tuning;
+use smalti::backend::runtime::{Clock, DialError, EndpointConfig, Transport};
 use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, PeerEntry};
 use smalti::network::{Inspection, LinkError};
-use smalti::runtime::{Clock, DialError, EndpointConfig, Transport};
-use smalti::time::{Duration, Instant, WallTime};
-use smalti::transport::Tuning;
-use smalti::{GroupId, Network, PeerId, QuicRuntime, Random, SecretKey};
+use smalti::primitives::{Duration, Instant, WallTime};
+use smalti::{GroupId, Network, PeerId, Random, SecretKey, backend::QuicRuntime};
 use smalti_base::id::record_node_name;
 use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};

@@ -8,8 +8,8 @@ use smalti::discovery::Catalog;
 use smalti::functions::FunctionReport;
 use smalti::groups::{Conflict, GroupReport, Role, Unavailable};
 use smalti::network::{Inspection, WayTo};
+use smalti::primitives::{Duration, WallTime};
 use smalti::streams::{HistoryReport, StreamReport, UnreadReport};
-use smalti::time::{Duration, WallTime};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
 use smalti_base::text;
 

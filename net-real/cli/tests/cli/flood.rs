@@ -8,10 +8,10 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
+use smalti::backend::runtime::{Connection, EndpointConfig, Transport};
 use smalti::discovery::PeerAddr;
 use smalti::network::Alpn;
-use smalti::runtime::{Connection, EndpointConfig, Transport};
-use smalti::{Bytes, Network, QuicRuntime};
+use smalti::{Network, backend::QuicRuntime, primitives::Bytes};
 
 use crate::command::{LISTEN, Node};
 

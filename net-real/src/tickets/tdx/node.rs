@@ -48,6 +48,12 @@ pub struct TdxHandle {
     lifetime: Duration,
 }
 
+impl std::fmt::Debug for TdxHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TdxHandle").finish_non_exhaustive()
+    }
+}
+
 /// A node gets no ticket.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

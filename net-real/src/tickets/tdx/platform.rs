@@ -37,6 +37,12 @@ pub struct Platform {
     pub(super) root: Option<Arc<[u8]>>,
 }
 
+impl std::fmt::Debug for Platform {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Platform").finish_non_exhaustive()
+    }
+}
+
 impl Platform {
     /// Quotes by `quoter`, checked by Intel's keys.
     pub fn new(quoter: impl Quoter) -> Self {

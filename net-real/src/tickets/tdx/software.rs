@@ -58,6 +58,12 @@ pub struct SoftwarePlatform {
     keys: Arc<Keys>,
 }
 
+impl std::fmt::Debug for SoftwarePlatform {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SoftwarePlatform").finish_non_exhaustive()
+    }
+}
+
 /// The keys of the machine, and of those that vouch for it.
 struct Keys {
     root: Key,

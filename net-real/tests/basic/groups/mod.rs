@@ -12,7 +12,9 @@ use smalti::groups::{
     ApplyContext, CommandError, ConsensusConfig, Group, GroupBuilder, GroupKey, JoinError,
     QueryError, Serialized, StateMachine, Stopped, Storage,
 };
-use smalti::{Network, NetworkBuilder, Strong, UniqueId, Weak, unique_id};
+use smalti::{
+    Consistency::Strong, Consistency::Weak, Network, NetworkBuilder, UniqueId, unique_id,
+};
 
 async fn bounded<T>(future: impl Future<Output = T>) -> T {
     let bounded = tokio::time::timeout(Duration::from_secs(60), future).await;

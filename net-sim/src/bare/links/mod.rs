@@ -42,6 +42,12 @@ pub struct Links<P> {
     free: Vec<u32>,
 }
 
+impl<P> std::fmt::Debug for Links<P> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Links").finish_non_exhaustive()
+    }
+}
+
 impl<P> Default for Links<P> {
     fn default() -> Self {
         Self::new(LinkConfig::default())

@@ -68,6 +68,12 @@ pub struct Deployment {
     app: Box<dyn Fn(Network, Replica) -> LocalFuture<AppResult>>,
 }
 
+impl std::fmt::Debug for Deployment {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Deployment").finish_non_exhaustive()
+    }
+}
+
 type Configure = Box<dyn Fn(NetworkBuilder, &Replica) -> NetworkBuilder>;
 
 /// The settings that the orchestrator and the DNS server require.

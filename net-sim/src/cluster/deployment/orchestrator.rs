@@ -25,6 +25,12 @@ pub struct Orchestrator {
     settings: Arc<Settings>,
 }
 
+impl fmt::Debug for Orchestrator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Orchestrator").finish_non_exhaustive()
+    }
+}
+
 /// The error for replicas that were not ready within the
 /// [progress deadline](super::Deployment::progress_deadline).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +51,12 @@ impl std::error::Error for NotReady {}
 
 /// A copy of the disk of a replica, including its key.
 pub struct DiskSnapshot(DiskImage);
+
+impl fmt::Debug for DiskSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DiskSnapshot").finish_non_exhaustive()
+    }
+}
 
 impl Control {
     /// Returns the orchestrator of the deployment `name`.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 pub(super) use crypto::Secrets;
 pub(super) use hosts::TurmoilHosts;
-use smalti::transport::{EndpointParts, QuicEndpoint, Tuning};
+use smalti::backend::{EndpointParts, QuicEndpoint, Tuning};
 use smalti_core::runtime::{BindError, Endpoint, EndpointConfig};
 use tokio::runtime::Handle;
 

@@ -122,7 +122,7 @@ pub(super) fn open(
     #[cfg(feature = "full")]
     if run.lock().real_stores {
         let mount: std::sync::Arc<dyn smalti_core::runtime::Disk> = mount;
-        return smalti::storage::open_directory(&mount, &network, given.as_ref(), fresh);
+        return smalti::backend::open_directory(&mount, &network, given.as_ref(), fresh);
     }
     let kept = run.lock().host_mut(life.node).disk.store(&directory);
     images::open(mount, kept, network, given, fresh)

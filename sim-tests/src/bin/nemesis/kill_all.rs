@@ -11,7 +11,7 @@ use futures_util::future::try_join;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use smalti::groups::{ApplyContext, ConsensusConfig, GroupKey, Serialized, StateMachine, Storage};
-use smalti::{Network, Strong, UniqueId, unique_id};
+use smalti::{Consistency::Strong, Network, UniqueId, unique_id};
 
 use crate::checker::{Findings, check};
 use crate::cluster::{BOUND, Cluster};

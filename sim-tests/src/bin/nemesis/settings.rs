@@ -3,8 +3,8 @@
 use smalti::Tag;
 use smalti::discovery::Config;
 use smalti::groups::{BondsConfig, ConsensusConfig};
+use smalti::primitives::Duration;
 use smalti::streams::Backoff;
-use smalti::time::Duration;
 
 /// What a node is configured by.
 #[derive(Default)]

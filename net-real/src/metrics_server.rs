@@ -1,11 +1,9 @@
-//! What monitoring asks a node for, over HTTP: its metrics, whether it lives, and whether it is ready.
-
-mod text;
+//! Serves `/metrics`, `/livez` and `/readyz` over HTTP.
 
 use std::io;
 use std::net::SocketAddr;
 
-use smalti_core::metrics::Metrics;
+use smalti_core::monitoring::Metrics;
 use tokio::net::TcpListener;
 
 use crate::http::{self, Answer, StatusCode};
@@ -24,8 +22,8 @@ fn answer(path: &str, metrics: &Metrics) -> Answer {
     match path {
         "/metrics" => Answer {
             status: StatusCode::OK,
-            kind: text::CONTENT_TYPE,
-            text: text::of(metrics.read()),
+            kind: Metrics::CONTENT_TYPE,
+            text: metrics.encode(),
         },
         "/livez" => Answer::plain(StatusCode::OK, "ok"),
         "/readyz" => match metrics.read().not_ready() {

@@ -8,16 +8,39 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
-use smalti_core::metrics::{
-    Direction, Durations, FunctionMetrics, GroupMetrics, Reading, Served, StreamMetrics,
+
+use super::metrics::{
+    Direction, Durations, FunctionMetrics, GroupMetrics, Metrics, Reading, Served, StreamMetrics,
 };
 
-pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+impl Metrics {
+    /// The HTTP content type of the output of [`encode`](Self::encode).
+    pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+    /// Returns all metrics in the OpenMetrics text format. Requires the `prometheus` feature.
+    ///
+    /// Use this method to serve the metrics from the application's own `/metrics` route. The text
+    /// ends with the line `# EOF`, so it must follow the application's metrics, and those must not
+    /// contain that line.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// fn metrics_page(network: &smalti::Network, orders: u64) -> String {
+    ///     let own = format!("# TYPE orders counter\norders_total {orders}\n");
+    ///     own + &network.metrics().encode()
+    /// }
+    /// ```
+    #[must_use]
+    pub fn encode(&self) -> String {
+        of(self.read())
+    }
+}
 
 type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
 
 /// The metrics, as Prometheus reads them.
-pub(super) fn of(mut reading: Reading) -> String {
+fn of(mut reading: Reading) -> String {
     let streams = reading.streams.iter_mut();
     let streams = streams.map(|it| (it.direction, it.stream.short(), &mut it.name));
     tell_apart(streams.collect());

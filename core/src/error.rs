@@ -1,0 +1,434 @@
+//! The common error type, and the classification of each operation's errors.
+
+use std::error::Error as StdError;
+use std::fmt;
+
+use smalti_base::id::ParseIdError;
+
+use crate::collections::{OpenError, WriteError};
+use crate::functions::{CallError, DispatchError, HandlerError, Refusal as CallRefusal};
+use crate::groups::{
+    BackupError, CommandError, DeleteError, JoinError, LeaveError, OperationError,
+    OperationRefused, QueryError, Stopped,
+};
+use crate::leases::LeaseError;
+use crate::network::LinkError;
+use crate::streams::{ConsumerError, NotSynced, ProducerError, SendError, TrySendError};
+use crate::{discovery, network};
+
+/// An error of any Smalti operation.
+///
+/// Each operation has its own error type, which lists the exact causes and may return the rejected
+/// value. All of these types convert to `Error` with `?`, so that an application can handle them in
+/// one place. `Display` and `source` are those of the original error, and
+/// [`downcast_ref`](Self::downcast_ref) returns the original error.
+///
+/// # Examples
+/// ```
+/// # use smalti_core as smalti;
+/// use smalti::collections::MapWriter;
+///
+/// async fn store(prices: &MapWriter<u32, u64>) -> Result<(), smalti::Error> {
+///     prices.when().online().await;
+///     prices.insert(7, 100).await?;
+///     Ok(())
+/// }
+///
+/// fn advice(error: &smalti::Error) -> &'static str {
+///     if error.is_retryable() {
+///         "retry after a delay"
+///     } else if error.may_have_applied() {
+///         "read the price before you retry"
+///     } else {
+///         "report the error"
+///     }
+/// }
+/// ```
+#[derive(Debug)]
+pub struct Error {
+    kind: ErrorKind,
+    may_have_applied: bool,
+    inner: Box<dyn StdError + Send + Sync>,
+}
+
+/// The category of an [`Error`]. The categories are modelled on gRPC's status codes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// A setting or an argument is invalid, or a value is too large or cannot be encoded.
+    InvalidInput,
+    /// This node has already opened the group, collection, stream or function.
+    AlreadyExists,
+    /// A key, a ticket or an operator's authorization is missing or was rejected.
+    PermissionDenied,
+    /// The current state does not allow the operation, for example because a condition is false.
+    FailedPrecondition,
+    /// Two nodes use incompatible schemas or versions.
+    Incompatible,
+    /// A fixed limit is reached, such as the number of streams of a node.
+    LimitExceeded,
+    /// A queue is full. The caller should apply backpressure.
+    Busy,
+    /// No leader, quorum, handler or peer is reachable, or the connection was lost.
+    Unavailable,
+    /// The operation has not completed within its timeout.
+    TimedOut,
+    /// The node has shut down, or the group or stream has stopped on this node.
+    Stopped,
+    /// The disk or a socket has failed.
+    Io,
+    /// A remote function has returned an error or no reply.
+    Application,
+    /// The operation has taken effect, but its result is no longer available.
+    ResultLost,
+}
+
+impl Error {
+    /// Creates an error of an operation that has had no effect.
+    pub fn new(kind: ErrorKind, error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        Self {
+            kind,
+            may_have_applied: false,
+            inner: error.into(),
+        }
+    }
+
+    /// Returns the category of the error.
+    #[must_use]
+    pub const fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// Returns whether a retry is safe and can succeed without any other change.
+    ///
+    /// This is the case if the cause is temporary and the operation has certainly had no effect. An
+    /// idempotent operation can also be retried if it [may have applied](Self::may_have_applied).
+    #[must_use]
+    pub const fn is_retryable(&self) -> bool {
+        let is_temporary = matches!(
+            self.kind,
+            ErrorKind::Busy | ErrorKind::Unavailable | ErrorKind::TimedOut
+        );
+        is_temporary && !self.may_have_applied
+    }
+
+    /// Returns whether the write, call or command may have taken effect despite the error.
+    #[must_use]
+    pub const fn may_have_applied(&self) -> bool {
+        self.may_have_applied
+    }
+
+    /// Returns the original error if it has the type `E`.
+    #[must_use]
+    pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
+        self.inner.downcast_ref()
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        self.inner.source()
+    }
+}
+
+/// Determines the properties of an operation's error.
+trait Classify {
+    fn kind(&self) -> ErrorKind;
+
+    fn may_have_applied(&self) -> bool;
+}
+
+/// Implements [`Classify`] and the conversion to [`Error`] for each listed type.
+///
+/// The matches have no wildcard for the types of this crate, so a new variant must be classified.
+macro_rules! classify {
+    ($(
+        $(for<$generic:ident>)? type $error:ty {
+            $($pattern:pat => $kind:expr,)+
+        } $(applied if |$it:ident| $applied:expr;)?
+    )*) => {$(
+        impl<$($generic)?> Classify for $error {
+            fn kind(&self) -> ErrorKind {
+                use ErrorKind::*;
+                match self {
+                    $($pattern => $kind,)+
+                }
+            }
+
+            fn may_have_applied(&self) -> bool {
+                false $(|| { let $it = self; $applied })?
+            }
+        }
+
+        impl<$($generic)?> From<$error> for Error
+        where
+            $error: StdError + Send + Sync + 'static,
+        {
+            fn from(error: $error) -> Self {
+                Self {
+                    kind: error.kind(),
+                    may_have_applied: error.may_have_applied(),
+                    inner: Box::new(error),
+                }
+            }
+        }
+    )*};
+}
+
+classify! {
+    type ParseIdError { _ => InvalidInput, }
+
+    type network::Error {
+        Self::Bind(_) | Self::Storage(_) | Self::Directory(_) | Self::Metrics { .. } => Io,
+        Self::InvalidName(_)
+        | Self::EmptySecret
+        | Self::EmptyKey
+        | Self::AcceptedSecretWithoutPrimary
+        | Self::OpenNetworkWithSecret
+        | Self::Discovery(_)
+        | Self::BootstrapWithoutId(_)
+        | Self::Bonds(_) => InvalidInput,
+    }
+
+    type LinkError {
+        Self::Refused { .. } | Self::Unproved { .. } => PermissionDenied,
+        Self::Hello { .. }
+        | Self::Frame(_)
+        | Self::Decode(_)
+        | Self::Violation { .. } => Incompatible,
+        Self::HelloTimeout { .. } | Self::Unanswered { .. } => TimedOut,
+        Self::Oneself => InvalidInput,
+        Self::Dial(_)
+        | Self::Unstable { .. }
+        | Self::Stream(_)
+        | Self::Connection(_)
+        | Self::Truncated => Unavailable,
+        Self::ShuttingDown => Stopped,
+    }
+
+    type discovery::Error {
+        Self::Refused(discovery::RequestError::SyncFailed { .. }) => Unavailable,
+        Self::Refused(discovery::RequestError::SyncBusy(_)) => Busy,
+        Self::Refused(discovery::RequestError::Left) | Self::ShuttingDown => Stopped,
+        Self::Refused(_) | Self::Entry(_) => InvalidInput,
+        Self::TooManyTickets => LimitExceeded,
+    }
+
+    type discovery::RenewalError {
+        Self::Fetch(_) => Unavailable,
+        Self::TimedOut => TimedOut,
+        Self::Discovery(error) => error.kind(),
+    }
+
+    for<D> type ProducerError<D> {
+        Self::AlreadyExists(_) | Self::HistoryInUse { .. } => AlreadyExists,
+        Self::SchemaDiffers { .. } => Incompatible,
+        Self::NoEgress
+        | Self::HistoryAndUndelivered
+        | Self::StateOfDurable
+        | Self::NoDataDir
+        | Self::HistoryName { .. } => InvalidInput,
+        Self::TooMany { .. } => LimitExceeded,
+        Self::ShuttingDown => Stopped,
+    }
+
+    type ConsumerError {
+        Self::Criteria(_) => InvalidInput,
+        Self::ShuttingDown => Stopped,
+    }
+
+    type SendError {
+        Self::Closed => Stopped,
+        Self::Unreadable { .. } => Incompatible,
+        Self::Encode(_) | Self::TooLarge { .. } => InvalidInput,
+    }
+
+    for<D> type TrySendError<D> {
+        Self::Offline(_) => Unavailable,
+        Self::Full(_) => Busy,
+        Self::Closed(_) => Stopped,
+        Self::Unreadable { .. } => Incompatible,
+        Self::Encode { .. } | Self::TooLarge { .. } => InvalidInput,
+    }
+
+    type NotSynced {
+        Self::InMemory => FailedPrecondition,
+        Self::Ended => Stopped,
+    } applied if |error| *error == Self::Ended;
+
+    for<E> type CallError<E> {
+        Self::Application(_) | Self::NoReply => Application,
+        Self::Unavailable | Self::Unknown | Self::Rejected(CallRefusal::UnknownFunction) => {
+            Unavailable
+        },
+        Self::Busy | Self::Rejected(CallRefusal::Busy) => Busy,
+        Self::Rejected(CallRefusal::Rejected)
+        | Self::CallerTicketExpired
+        | Self::HandlerTicketExpired => PermissionDenied,
+        Self::Rejected(CallRefusal::Unreadable { .. }) | Self::Decode(_) => Incompatible,
+        Self::Rejected(_) => FailedPrecondition,
+        Self::TimedOut => TimedOut,
+        Self::Encode(_) | Self::TooLarge(_) => InvalidInput,
+        Self::ShuttingDown => Stopped,
+    } applied if |error| error.may_have_run();
+
+    type HandlerError {
+        Self::AlreadyServed(_) => AlreadyExists,
+        Self::TooMany => LimitExceeded,
+        Self::ShuttingDown => Stopped,
+    }
+
+    type DispatchError {
+        Self::Closed => Stopped,
+        Self::Encode(_) | Self::TooLarge(_) => InvalidInput,
+    }
+
+    type Stopped { _ => Stopped, }
+
+    type JoinError {
+        Self::Config(_)
+        | Self::WriteKey(_)
+        | Self::EmptyKey
+        | Self::NoDataDir
+        | Self::StoredBefore(_) => InvalidInput,
+        Self::AlreadyJoined(_) => AlreadyExists,
+        Self::Storage { .. } => Io,
+        Self::Restore { .. } => Incompatible,
+        Self::Announce(_) => LimitExceeded,
+        Self::ShuttingDown => Stopped,
+    }
+
+    for<C> type CommandError<C> {
+        Self::Unencodable { .. } | Self::TooLong { .. } => InvalidInput,
+        Self::Unreadable { .. } | Self::Refused(_) | Self::Undecodable(_) => Incompatible,
+        Self::Busy(_) => Busy,
+        Self::ReadOnly(_) => PermissionDenied,
+        Self::Conflict { .. } => FailedPrecondition,
+        Self::TimedOut(_) => TimedOut,
+        Self::Stopped { .. } => Stopped,
+        Self::Unknown | Self::Discarded { .. } => Unavailable,
+        Self::OutputLost => ResultLost,
+    } applied if |error| !error.is_rejected();
+
+    type QueryError {
+        Self::Busy => Busy,
+        Self::Discarded => Unavailable,
+        Self::Conflict(_) => FailedPrecondition,
+        Self::TimedOut => TimedOut,
+        Self::Stopped(_) => Stopped,
+    }
+
+    type LeaveError {
+        Self::LastCopy => FailedPrecondition,
+        Self::NoQuorum => Unavailable,
+        Self::Stopped(_) => Stopped,
+    }
+
+    type DeleteError {
+        Self::ReadOnly | Self::MissingTicket => PermissionDenied,
+        Self::Stopped(_) => Stopped,
+        Self::TimedOut => TimedOut,
+    } applied if |error| matches!(error, Self::Stopped(_) | Self::TimedOut);
+
+    type BackupError {
+        Self::NotAMember => FailedPrecondition,
+        Self::ReadOnly => PermissionDenied,
+        Self::Unavailable(_) | Self::Interrupted | Self::Unknown => Unavailable,
+        Self::OtherMachine | Self::Unreadable(_) => Incompatible,
+    } applied if |error| matches!(error, Self::Unknown);
+
+    type OperationRefused {
+        Self::NotAnOperator
+        | Self::MissingGroupKey
+        | Self::MissingWriteKey
+        | Self::MissingTicket
+        | Self::ReadOnly => PermissionDenied,
+        Self::NotAMember
+        | Self::NotTheLeader
+        | Self::HasQuorum
+        | Self::NoConflict
+        | Self::NotInConflict
+        | Self::NotPoisoned
+        | Self::NotWaiting => FailedPrecondition,
+        Self::Exists => AlreadyExists,
+        Self::NotStored => Io,
+        Self::Unconfirmed => TimedOut,
+    } applied if |error| *error == Self::Unconfirmed;
+
+    type OperationError {
+        Self::Refused(error) => error.kind(),
+        Self::Backup(error) => error.kind(),
+        Self::Link(error) => error.kind(),
+        Self::Unproved => PermissionDenied,
+        Self::NotABackup(_) => Incompatible,
+    } applied if |error| match error {
+        Self::Refused(error) => error.may_have_applied(),
+        Self::Backup(error) => error.may_have_applied(),
+        Self::Link(_) => true,
+        Self::Unproved | Self::NotABackup(_) => false,
+    };
+
+    type OpenError {
+        Self::Join(error) => error.kind(),
+        Self::Schema(_) => Incompatible,
+        Self::ReadOnly => PermissionDenied,
+        Self::Stopped(_) => Stopped,
+    }
+
+    for<C> type WriteError<C> {
+        Self::Command(error) => error.kind(),
+        Self::OutOfBounds(_) | Self::ConditionFailed { .. } => FailedPrecondition,
+        Self::Schema(_) => Incompatible,
+        Self::Unordered | Self::ResultsTooLong => InvalidInput,
+        Self::TooManySchemas => LimitExceeded,
+    } applied if |error| !error.is_rejected();
+
+    type LeaseError {
+        Self::Command(error) => error.kind(),
+        Self::Refused(_) => InvalidInput,
+    } applied if |error| matches!(error, Self::Command(error) if !error.is_rejected());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn properties(error: impl Into<Error>) -> (ErrorKind, bool, bool) {
+        let error = error.into();
+        (error.kind(), error.is_retryable(), error.may_have_applied())
+    }
+
+    #[test]
+    fn timeout_is_retryable_only_if_the_operation_had_no_effect() {
+        let command = properties(CommandError::TimedOut(1));
+        assert_eq!(command, (ErrorKind::TimedOut, true, false));
+        let call = properties(CallError::<u8>::TimedOut);
+        assert_eq!(call, (ErrorKind::TimedOut, false, true));
+        let deletion = properties(DeleteError::TimedOut);
+        assert_eq!(deletion, (ErrorKind::TimedOut, false, true));
+    }
+
+    #[test]
+    fn nested_errors_retain_their_properties() {
+        let write = properties(WriteError::<()>::from(CommandError::Unknown));
+        assert_eq!(write, (ErrorKind::Unavailable, false, true));
+        let open = properties(OpenError::Join(JoinError::NoDataDir));
+        assert_eq!(open, (ErrorKind::InvalidInput, false, false));
+        let restore = properties(OperationError::Backup(BackupError::Unknown));
+        assert_eq!(restore, (ErrorKind::Unavailable, false, true));
+    }
+
+    #[test]
+    fn original_error_is_available() {
+        let error = Error::from(QueryError::Busy);
+        assert_eq!(error.to_string(), QueryError::Busy.to_string());
+        assert_eq!(error.downcast_ref(), Some(&QueryError::Busy));
+        assert_eq!(error.downcast_ref::<JoinError>(), None);
+    }
+}
