@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::wire::{decode, encode};
 
-use crate::admin::{inspection, operations};
+use crate::admin::{inspection, operations, reads};
 use crate::relays;
 pub use crate::streams::archive::testing::StoredHistory;
 
@@ -17,6 +17,10 @@ pub type Transcoder = fn(&[u8]) -> Option<Vec<u8>>;
 pub const ADMIN: Transcoder = transcode::<operations::Message>;
 /// The transcoder for inspection requests and reports.
 pub const INSPECTION: Transcoder = transcode::<inspection::Message>;
+/// The transcoder for requests to read a collection.
+pub const READ_REQUEST: Transcoder = transcode::<reads::Request>;
+/// The transcoder for the responses to a request to read a collection.
+pub const READ_RESPONSE: Transcoder = transcode::<reads::Response>;
 /// The transcoder for the messages between a relay and its clients.
 pub const RELAY: Transcoder = transcode::<relays::Message>;
 

@@ -1,5 +1,5 @@
-//! Decodes admin commands, inspection reports, calls, relay messages and relay packets on a small
-//! stack. The first byte of the input selects the decoder.
+//! Decodes admin commands, inspection reports, calls, remote reads, relay messages and relay
+//! packets on a small stack. The first byte of the input selects the decoder.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,9 @@ use smalti_base::wire::{decode, encode};
 use smalti_core::functions::FunctionReport;
 use smalti_core::groups::{BackupError, GroupReport};
 use smalti_core::streams::{StreamReport, UnreadReport};
-use smalti_core::testing::{ADMIN, INSPECTION, RELAY, Transcoder, transcode};
+use smalti_core::testing::{
+    ADMIN, INSPECTION, READ_REQUEST, READ_RESPONSE, RELAY, Transcoder, transcode,
+};
 use smalti_discovery::paths::{HEADER_LEN, Incoming, Table, Way, is_made_up};
 use smalti_messaging::functions::{Described, Message, Refusal, Types};
 
@@ -18,11 +20,13 @@ use crate::script::Script;
 use crate::{Body, Seed, small_stack};
 
 /// The name, the transcoder and the further checks of each kind of message.
-const MESSAGES: [(&str, Transcoder, Body); 4] = [
+const MESSAGES: [(&str, Transcoder, Body); 6] = [
     ("admin", ADMIN, admin),
     ("inspection", INSPECTION, inspection),
     ("call", transcode::<Message>, call),
     ("relay", RELAY, |_| {}),
+    ("read-request", READ_REQUEST, |_| {}),
+    ("read-response", READ_RESPONSE, |_| {}),
 ];
 
 /// The body of the target.
@@ -185,7 +189,7 @@ pub fn seeds() -> Vec<Seed> {
     let described = encode(&(2_u8, Message::Described(types)));
     seeds.push(("call-described".to_owned(), described.expect("it encodes")));
     let packets = [
-        &[4][..],
+        &[MESSAGES.len() as u8][..],
         // Both ends open a path, and exchange probes and answers.
         &[0, 0, 1, 2, 2, 1, 0, 2, 1, 1, 6, 0, 9, 1, 8, 2, 8, 2],
         // A data packet arrives, and another one is relayed.

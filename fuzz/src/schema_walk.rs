@@ -4,7 +4,7 @@
 //! the first, with its length in two bytes, and the data come last.
 
 use bytes::BytesMut;
-use smalti_base::schema::{Copier, Field, Fit, Schema, common, difference, lost, recast};
+use smalti_base::schema::{Copier, Field, Fit, Schema, common, difference, lost, recast, to_json};
 use smalti_base::text::escape;
 use smalti_base::wire::Values;
 
@@ -47,6 +47,10 @@ fn walk_one(schema: &Schema, data: &[u8]) {
     if let Some(difference) = lost(schema, sent, back) {
         assert_printable(&difference.path);
     }
+    let json = to_json(data, Some(schema));
+    assert!(!json.contains(char::is_control));
+    // Skipping a value checks the syntax without the parser's depth limit.
+    serde_json::from_str::<serde::de::IgnoredAny>(&json).expect("the output is valid JSON");
     let copy = |data: &[u8]| {
         let mut copy = BytesMut::new();
         let copied = Copier::new().copy(&mut Values::new(data), 0, schema, &mut copy);

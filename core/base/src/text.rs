@@ -51,7 +51,7 @@ pub fn escape_within(text: &str, len_max: usize) -> String {
     escaped
 }
 
-fn is_unprintable(char: char) -> bool {
+pub(crate) fn is_unprintable(char: char) -> bool {
     char.is_control()
         || matches!(
             char,

@@ -28,6 +28,7 @@
 //! | `schemas` | what a collection is written by |
 //! | `fingerprint` | tells schemas apart |
 //! | `history` | the latest changes, within bounds |
+//! | `export` | contents and changes for readers that do not know the types |
 //! | `snapshot` | contents as chunks and back |
 
 mod caller;
@@ -36,6 +37,7 @@ pub mod collection;
 pub mod command;
 pub mod contents;
 pub mod element;
+mod export;
 mod fingerprint;
 mod history;
 mod machine;
@@ -54,6 +56,7 @@ pub use contents::{
     PutError, QueueChange, QueueOperation, SetChange, SetOperation, VecChange, VecOperation,
 };
 pub use element::AnyKey;
+pub use export::{ChangeKind, Exporter, Row, RowSchemas};
 pub use fingerprint::Fingerprint;
 pub use history::{Entry, History, Noted};
 pub use machine::Machine;

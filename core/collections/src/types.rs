@@ -67,6 +67,11 @@ impl Types {
         self.values
     }
 
+    /// Returns the encoded schemas of keys and priorities.
+    pub(super) fn key_schemas(&self) -> impl DoubleEndedIterator<Item = Bytes> {
+        self.keys.iter().map(|(_, schema)| described(schema))
+    }
+
     /// Why keys of these schemas are no keys of this build's.
     pub(super) fn keys_differ(&self, theirs: &[Option<Schema>]) -> SchemaConflict {
         let mut pairs = self.keys.iter().zip(theirs);
@@ -86,11 +91,7 @@ impl Types {
     /// overrides the description of the value type.
     pub(super) fn introduction(&self, schemas: &Schemas, values: Option<&Bytes>) -> Introduction {
         Introduction {
-            keys: self
-                .keys
-                .iter()
-                .map(|(_, schema)| described(schema))
-                .collect(),
+            keys: self.key_schemas().collect(),
             values: values
                 .cloned()
                 .unwrap_or_else(|| described(self.values.schema)),

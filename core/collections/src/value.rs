@@ -89,7 +89,7 @@ impl AnyValue {
     }
 
     /// Appends what was written.
-    fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
+    pub(super) fn append(&self, to: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
             Self::Ours(value) => value.append(to),
             Self::Theirs(foreign) => {

@@ -11,6 +11,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_consensus::{Generation, Index, Role, Term};
 
+use crate::collections::export::{CollectionKind, Export};
 use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::discovery::Discovery;
@@ -182,10 +183,12 @@ pub struct GroupReport {
     pub conflict: Option<Conflict>,
     /// Why the group cannot serve on that node, or `None` if it can.
     pub unavailable: Option<Unavailable>,
+    /// The kind of the collection, or `None` for a group with a custom state machine.
+    pub collection: Option<CollectionKind>,
 }
 
-impl From<GroupMetrics> for GroupReport {
-    fn from(metrics: GroupMetrics) -> Self {
+impl GroupReport {
+    fn new(metrics: GroupMetrics, groups: &Groups) -> Self {
         let status = metrics.status;
         Self {
             group: metrics.group,
@@ -200,6 +203,7 @@ impl From<GroupMetrics> for GroupReport {
             is_online: status.is_online,
             missing: status.stalled,
             conflict: status.conflict,
+            collection: Export::find(groups, metrics.group).map(|it| it.kind),
             // The cause can contain a panic message, which could exceed the message size.
             unavailable: metrics.unavailable.map(|reason| match reason {
                 Unavailable::Stopped(cause) => Unavailable::Stopped(text::escape(&cause).into()),
@@ -265,8 +269,9 @@ impl Inspected {
         let departed: BTreeSet<PeerId> = departed.copied().collect();
         let departed = departed.into_iter();
         let departed = departed.map(|voter| Message::Voter(voter, voter.short().into()));
-        let groups = groups.into_iter();
-        let groups = groups.map(|group| Message::Group(Box::new(group.into())));
+        let (groups, registry) = (groups.into_iter(), self.groups.clone());
+        let groups =
+            groups.map(move |it| Message::Group(Box::new(GroupReport::new(it, &registry))));
         let streams = self.streams.metrics();
         let kept = |it: &StreamMetrics| {
             let kept = it.kept?;

@@ -57,7 +57,7 @@ pub struct Changes<C: Collection> {
 }
 
 /// Follows the changes of a collection whatever its element types are.
-pub(super) struct Follower {
+pub(crate) struct Follower {
     shared: Arc<Shared>,
     shown: Edge<u64>,
     status: Edge<GroupStatus>,
@@ -131,7 +131,10 @@ impl Follower {
 
     /// The next change, or the contents in the place of changes that are gone; `None` once the
     /// collection has stopped.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Changed<AnyChange>, Seen>>> {
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Changed<AnyChange>, Seen>>> {
         loop {
             if let Some(changed) = self.place.told() {
                 return Poll::Ready(Some(Ok(changed)));

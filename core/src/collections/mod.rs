@@ -39,6 +39,7 @@
 // | `when` | conditions to wait for |
 // | `changes` | change after change |
 // | `generation_change` | how a node came from one generation to another, and what was discarded |
+// | `export` | makes collections available to remote readers |
 // | `reapply` | writes again what was discarded |
 // | `roles` | what is written for all kinds alike |
 // | `map`, `set`, `vec`, `queue`, `cells` | reads and writes of the kinds |
@@ -50,6 +51,7 @@ mod changes;
 mod config;
 pub(crate) mod declare;
 mod error;
+pub(crate) mod export;
 mod generation_change;
 mod handle;
 pub(crate) mod kinds;
@@ -67,9 +69,11 @@ mod when;
 
 pub use builder::CollectionBuilder;
 pub use cells::{CellReader, CellWriter, OnceReader, OnceWriter};
+pub(crate) use changes::Follower;
 pub use changes::{Changed, Changes, Lagged};
 pub use config::CollectionConfig;
 pub use error::{OpenError, WriteError};
+pub use export::CollectionKind;
 pub use generation_change::{GenerationChange, GenerationChangeCause};
 pub use handle::{Exchanged, Reader, Writer, Written};
 pub use map::{MapReader, MapWriter};
@@ -78,11 +82,12 @@ pub use reapply::{Conflict, Reapplied};
 pub use set::{SetReader, SetWriter};
 pub use smalti_base::id::StoreId;
 pub use smalti_collections::{
-    Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SchemaConflict, SetChange,
-    Value, VecChange,
+    ChangeKind, Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SchemaConflict,
+    SetChange, Value, VecChange,
 };
 pub use smalti_consensus::Version;
 pub use vec::{VecReader, VecWriter};
+pub(crate) use view::Seen;
 pub use view::View;
 pub use when::{Updated, When};
 
@@ -91,5 +96,6 @@ pub use self::declare::{
     WriterDef as CollectionWriter,
 };
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, Results, Set, Ticket, Vec};
+pub use crate::admin::reads::{JsonChange, JsonEvent, JsonReader};
 pub use crate::groups::{Condition, Executed, LeaveError};
 pub use crate::task::stopped::Stopped;

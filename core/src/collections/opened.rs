@@ -19,6 +19,7 @@ use tokio_util::sync::DropGuard;
 use super::changes::Follower;
 use super::config::CollectionConfig;
 use super::error::{OpenError, WriteError};
+use super::export::Export;
 use super::member::{Member, Shared};
 use super::view::Seen;
 use crate::collections::kinds::{Batch, Results};
@@ -130,6 +131,10 @@ impl Opened {
             .with_command_timeout(config.command_timeout)
             .join()
             .await;
+        if let Ok(group) = &joined {
+            let group = (group.id(), group.watched());
+            Export::register(network.groups(), group, (kind, &types), &shared);
+        }
         match joined {
             Ok(group) => Ok(Self {
                 id,

@@ -19,9 +19,9 @@ pub struct View<C: Collection> {
 
 /// The contents of a [`View`] of any element types.
 #[derive(Clone)]
-pub(super) struct Seen {
-    pub(super) contents: Frozen,
-    pub(super) version: Option<Version>,
+pub(crate) struct Seen {
+    pub(crate) contents: Frozen,
+    pub(crate) version: Option<Version>,
 }
 
 impl Seen {

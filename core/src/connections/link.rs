@@ -184,6 +184,11 @@ impl<P: Protocol> LinkSender<P> {
         Ok(append_frame(message, P::MESSAGE_LEN_MAX, &mut self.queued)?)
     }
 
+    /// Queues `payload` as one frame of at most `max` bytes.
+    pub(crate) fn queue_payload(&mut self, payload: &[u8], max: usize) -> Result<(), LinkError> {
+        Ok(append_frame(payload, max, &mut self.queued)?)
+    }
+
     /// Sends what is queued, and the bytes that it has announced, `max` at most. Where the future is dropped, no more can be sent.
     pub(crate) async fn send_payload(
         &mut self,

@@ -176,6 +176,7 @@ impl Joining {
             ended: ended.clone(),
             is_durable: self.storage == Storage::Durable,
             is_over: false,
+            attachment: None,
         };
         if !self.groups.enter(group, joined) {
             return Err(JoinError::AlreadyJoined(group));

@@ -90,4 +90,7 @@ pub enum OperationRefused {
         "no quorum of the bootstrap peers has confirmed the deletion in time; the group may still be deleted"
     )]
     Unconfirmed,
+    /// The group has a custom state machine, whose state has no schema.
+    #[error("the group is not a collection")]
+    NotACollection,
 }

@@ -1,5 +1,6 @@
 //! The groups of a node: who is in which, what the catalog says of them, and how they end.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -80,6 +81,8 @@ pub(super) struct Joined {
     pub(super) is_durable: bool,
     /// The group has failed on this node, which may join it again. It is kept so that operators see it.
     pub(super) is_over: bool,
+    /// The state that a higher layer has attached to the group.
+    pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// What the groups of a node rest on.
@@ -215,6 +218,17 @@ impl Groups {
     /// Returns the keys and the ticket gate of a group that this node has joined.
     pub(crate) fn keyring(&self, group: GroupId) -> Option<Keyring> {
         self.members().get(&group).map(|it| it.keyring.clone())
+    }
+
+    /// Attaches the state of a higher layer to `group`, until this node leaves the group.
+    pub(crate) fn attach(&self, group: GroupId, attachment: Arc<dyn Any + Send + Sync>) {
+        if let Some(joined) = self.members().get_mut(&group) {
+            joined.attachment = Some(attachment);
+        }
+    }
+
+    pub(crate) fn attachment(&self, group: GroupId) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.members().get(&group)?.attachment.clone()
     }
 
     /// Runs an admin command. The caller must have authorized the operator.

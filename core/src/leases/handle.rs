@@ -5,7 +5,7 @@ use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
-use smalti_base::id::StoreId;
+use smalti_base::id::{PeerId, StoreId};
 use smalti_base::time::Duration;
 use smalti_collections::{Key, MapChange, Value};
 use tokio_util::sync::DropGuard;
@@ -35,6 +35,7 @@ pub struct Leases<K: Key, V: Value = ()>(
 
 struct Shared<K: Key, V: Value> {
     map: MapWriter<K, Slot<V>>,
+    local: PeerId,
     clock: Clock,
     /// Those of the node: a lease outlives the handle that it came from.
     tasks: Tasks,
@@ -140,6 +141,7 @@ impl<K: Key, V: Value> Leases<K, V> {
         let in_use = Arc::new(map.release_guard());
         let shared = Arc::new(Shared {
             map,
+            local: network.local().id(),
             clock,
             tasks,
             expiring,
@@ -211,7 +213,13 @@ impl<K: Key, V: Value> Leases<K, V> {
             ..
         } = &*self.0;
         let asked = clock.now();
-        let slot = Slot::held(free.as_ref(), clock.wall(), *time_to_live, value);
+        let slot = Slot::held(
+            free.as_ref(),
+            self.0.local,
+            clock.wall(),
+            *time_to_live,
+            value,
+        );
         let exchange = map.compare_exchange(key.clone(), free, Some(slot.clone()));
         if exchange.await?.is_err() {
             return Ok(None);

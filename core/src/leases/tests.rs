@@ -18,7 +18,13 @@ fn at(seconds: u64) -> Instant {
 
 fn held(former: Option<&Slot<u8>>, wall: u64) -> Slot<u8> {
     let wall = WallTime::from_micros(wall);
-    Slot::held(former, wall, TIME_TO_LIVE, 1)
+    Slot::held(
+        former,
+        crate::PeerId::from_bytes([1; 32]),
+        wall,
+        TIME_TO_LIVE,
+        1,
+    )
 }
 
 #[test]

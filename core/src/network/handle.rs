@@ -15,6 +15,7 @@ use crate::admin::inspection;
 use crate::admin::inspection::Inspection;
 use crate::admin::metrics::Metrics;
 use crate::admin::operations::{Client, OperationError, VerifiedMember};
+use crate::admin::reads::JsonReader;
 use crate::connections::{Connections, LinkError, WayTo};
 use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
@@ -377,6 +378,54 @@ impl Network {
     ) -> Result<(), OperationError> {
         let client = self.admin_client(peer, group.into());
         client.restore(backup, &mut progress).await
+    }
+
+    /// Reads a collection from `peer` as JSON, without joining its group or knowing its types.
+    ///
+    /// The reader receives the peer's current contents. If `watch` is set, it then receives every
+    /// change. The read is local to the peer, so it is not linearizable.
+    ///
+    /// This node must prove what any reader proves: the group key and the group's tickets. It needs
+    /// no write key, and being a named operator has no effect. The peer must prove that it could
+    /// write to the collection. [`inspect`](Self::inspect) returns the groups of a peer.
+    ///
+    /// # Errors
+    /// [`OperationError::Refused`] if a credential is missing, the group is not a collection or the
+    /// peer lacks the write key. [`OperationError::Unproved`] if the peer's proof is invalid, and
+    /// [`OperationError::Link`] if the connection fails or the peer does not answer within 10 s.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti_core as smalti;
+    /// use smalti::collections::JsonEvent;
+    /// use smalti::groups::{GroupCredentials, OperationError};
+    /// use smalti::{Network, PeerId};
+    ///
+    /// async fn dump(
+    ///     node: &Network,
+    ///     peer: PeerId,
+    ///     collection: GroupCredentials,
+    /// ) -> Result<(), OperationError> {
+    ///     let mut reader = node.read_json(peer, collection, false).await?;
+    ///     while let Some(event) = reader.recv().await? {
+    ///         if let JsonEvent::Change(entry) = event {
+    ///             println!("{:?} = {:?}", entry.key, entry.value);
+    ///         }
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    pub async fn read_json(
+        &self,
+        peer: PeerId,
+        collection: impl Into<GroupCredentials>,
+        watch: bool,
+    ) -> Result<JsonReader, OperationError> {
+        let (connections, groups) = (&self.0.connections, &self.0.groups);
+        JsonReader::open(connections, groups, peer, collection.into(), watch).await
     }
 
     fn admin_client(&self, peer: PeerId, credentials: GroupCredentials) -> Client<'_> {

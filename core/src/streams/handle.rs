@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::answer::Answer;
 use super::archive::{Archive, DataDir};
+use super::json::Json;
 use super::request::{Event, Request};
 use super::shared::Handle;
 use crate::connections::link::{Access, Link, Protocol};
@@ -233,7 +234,9 @@ impl Streams {
             return;
         }
         let mut verdict = None;
-        if produced.schema != request.subscribe.schema {
+        let is_opaque =
+            produced.description.is_none() && request.subscribe.schema == Json::schema();
+        if produced.schema != request.subscribe.schema && !is_opaque {
             let Some(description) = produced.description else {
                 let difference = Difference::of_digests(produced.schema, request.subscribe.schema);
                 let refusal = Refusal::Unreadable(difference);

@@ -18,6 +18,7 @@ mod fanout;
 mod folding;
 mod handle;
 mod inbox;
+mod json;
 mod preference;
 mod producer;
 mod producer_worker;
@@ -38,6 +39,7 @@ pub use error::{ConsumerError, NotSynced, SendError, TryRecvError, TrySendError}
 pub use folding::{Fold, Keyed, Latest};
 pub use handle::Streams;
 pub(crate) use handle::{Subscriptions, start};
+pub use json::Json;
 pub use producer::{Producer, ProducerBuilder, ProducerError};
 pub use roster::{Stats, SubscriptionState, SubscriptionStats};
 pub use smalti_base::schema::{Difference, Fit, ReadError, Schema};

@@ -9,6 +9,7 @@ use smalti_base::schema::{Difference, Fit, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Chunks, CloseCode, decode, encode_frame};
 use smalti_discovery::EntryVersion;
+use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
@@ -20,6 +21,7 @@ use tokio::sync::mpsc;
 
 use super::folding::STATE_LEN_MAX;
 use super::inbox::{Delivery, Inbox};
+use super::json::Json;
 use super::subscription::{Event, Subscription};
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
 use crate::connections::{Connections, Lease, LinkError};
@@ -218,7 +220,8 @@ impl Reader {
             } => {
                 let description = description.unwrap_or_default();
                 let described = description.len() * SCHEMA_COST;
-                let writer = if schema == self.subscribe.schema {
+                let is_opaque = description.is_empty() && self.subscribe.schema == Json::schema();
+                let writer = if schema == self.subscribe.schema || is_opaque {
                     None
                 } else {
                     let writer = Schema::from_bytes(&description);

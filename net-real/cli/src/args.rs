@@ -10,35 +10,24 @@ use smalti::SecretKey;
 use smalti::discovery::BootstrapPeer;
 use smalti::groups::Cursor;
 
-use crate::group::{Action, CredentialArguments};
+use crate::data::{CollectionArguments, TapArguments};
+use crate::group::{Action, CredentialArguments, WriteKeyArguments};
 use crate::ticket::TicketArguments;
 use crate::{dashboard, secret};
 
 const EXIT_CODES: &str = "\
-Exit codes of node, dashboard, id and secret:
-  0  it has left in good order, or is done
-  1  it cannot be started, for example because the port or the data directory is in use
-  2  the command line is wrong
+Exit codes:
+  0  success
+  1  the command failed, inspect or top found a problem, or a token is invalid
+  2  the command line is invalid, or the command could not join the network
+     (node and dashboard exit with 1 if they fail to start)
 
-Exit codes of inspect, and of top when you leave it:
-  0  all is well
-  1  something is wrong: inspect says what in its last lines
-  2  no bootstrap peer lets it in, or the command line is wrong
+Every option can also be set with the environment variable shown next to it. SMALTI_LOG takes a
+filter such as 'smalti_core=debug,quinn=info' instead of -v and -q. Logs go to standard error.";
 
-Exit codes of ticket:
-  0  it is done; the token that is shown has not expired, and the key that was given has signed it
-  1  it cannot be done, or the token is not good: the last line says why
-  2  the command line is wrong
-
-Exit codes of group:
-  0  it is done, or --dry-run has shown what would be done
-  1  it was not done: the last line says why
-  2  no bootstrap peer lets it in, or the command line is wrong
-
-Every option can also be given by the environment variable named with it. SMALTI_LOG takes a filter such as
-'smalti_core=debug,quinn=info' in place of -v and -q. Logs go to standard error.";
-
-/// Runs nodes of self-organizing networks, and looks into them.
+/// Run nodes, inspect networks and manage Raft groups
+///
+/// Example: smalti inspect -n market -b "$NODE"
 #[derive(Debug, Parser)]
 #[command(name = "smalti", version, after_long_help = EXIT_CODES)]
 pub(crate) struct Arguments {
@@ -72,50 +61,38 @@ impl Arguments {
     }
 
     pub(crate) const fn verbosity(&self) -> Verbosity {
-        match &self.command {
-            Command::Node(node) => Verbosity {
-                base: 2,
-                flags: node.common.logging,
-            },
-            Command::Id(id) => Verbosity {
-                base: 1,
-                flags: id.logging,
-            },
-            Command::Secret(flags) => Verbosity {
-                base: 1,
-                flags: *flags,
-            },
-            Command::Inspect(inspect) => Verbosity {
-                base: 1,
-                flags: inspect.observer.common.logging,
-            },
-            Command::Dashboard(dashboard) => Verbosity {
-                base: 1,
-                flags: dashboard.observer.common.logging,
-            },
-            Command::Group { command } => Verbosity {
-                base: 1,
-                flags: command.arguments().observer.common.logging,
-            },
-            Command::Ticket(ticket) => Verbosity {
-                base: 1,
-                flags: ticket.logging,
-            },
-            // It has the terminal for itself.
-            Command::Top(top) => Verbosity {
-                base: 0,
-                flags: top.common.logging,
-            },
-        }
+        let (base, flags) = match &self.command {
+            Command::Node(node) => (2, node.common.logging),
+            Command::Id(id) => (1, id.logging),
+            Command::Secret(flags) => (1, *flags),
+            Command::Inspect(inspect) => (1, inspect.observer.common.logging),
+            Command::Get(read) | Command::Watch(read) => (1, read.observer.common.logging),
+            Command::Tap(tap) => (1, tap.observer.common.logging),
+            Command::Dashboard(dashboard) => (1, dashboard.observer.common.logging),
+            Command::Group { command } => (1, command.arguments().observer.common.logging),
+            Command::Ticket(ticket) => (1, ticket.logging),
+            // Logs would corrupt the display.
+            Command::Top(top) => (0, top.common.logging),
+            Command::Completions { .. } => (
+                0,
+                LoggingFlags {
+                    verbose: 0,
+                    quiet: true,
+                },
+            ),
+        };
+        Verbosity { base, flags }
     }
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Runs a node that other nodes can join through, until Ctrl-C or SIGTERM.
+    /// Run a bootstrap or relay node
     ///
-    /// Prints one line: the node's id and addresses, which is what other nodes take for --bootstrap. It needs
-    /// no peers to start, and leaves the network in good order.
+    /// Prints the node's id and addresses, which other nodes pass to --bootstrap. The node runs
+    /// until Ctrl-C or SIGTERM, and then leaves the network gracefully.
+    ///
+    /// Example: smalti node -n market --data-dir data --listen 0.0.0.0:4433
     #[command(after_long_help = EXIT_CODES)]
     Node(NodeArguments),
     /// Print the id that belongs to a node key or an operator key
@@ -133,28 +110,75 @@ pub(crate) enum Command {
     /// Example: (umask 077; smalti secret > network.secret)
     #[command(after_long_help = EXIT_CODES)]
     Secret(LoggingFlags),
-    /// Joins a network, prints how its peers, streams and groups stand and what is wrong, and leaves.
+    /// Show the peers, streams, groups and problems of a network
+    ///
+    /// TOLERATES is the number of further voters that a group can lose. Lease holders are shown
+    /// only if the command has the credentials of a reader, as for `smalti get`.
+    ///
+    /// Example: smalti inspect -n market -b "$NODE" --json
     #[command(after_long_help = EXIT_CODES)]
     Inspect(InspectArguments),
-    /// Joins a network, and shows how its groups, streams and peers stand, again and again, until you press q.
+    /// Print the contents of a collection as JSON lines
+    ///
+    /// The command reads from one member and does not join the group. It requires the credentials
+    /// of a reader: the collection's secret and tickets, if any.
+    ///
+    /// Example: smalti get prices bread -n market -b "$NODE"
+    #[command(after_long_help = EXIT_CODES)]
+    Get(CollectionArguments),
+    /// Print a collection and then its changes as JSON lines
+    ///
+    /// The command requires the same credentials as `smalti get`. It runs until Ctrl-C, and fails
+    /// if the member that it reads from is lost or a ticket expires.
+    ///
+    /// Example: smalti watch prices -n market -b "$NODE"
+    #[command(after_long_help = EXIT_CODES)]
+    Watch(CollectionArguments),
+    /// Print the messages of a stream as JSON lines
+    ///
+    /// The command is an ordinary consumer. It needs the stream's tickets, counts as a subscriber,
+    /// and applies backpressure if its output is slow.
+    ///
+    /// Example: smalti tap orders --count 10 -n market -b "$NODE"
+    #[command(after_long_help = EXIT_CODES)]
+    Tap(TapArguments),
+    /// Monitor a network in the terminal
+    ///
+    /// The display is refreshed every second. Press q to quit.
+    ///
+    /// Example: smalti top -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES)]
     Top(ObserverArguments),
-    /// Makes keys for tokens, issues tokens by which nodes are let in (JWT), and says what is in one.
+    /// Generate keys, and issue and check tickets (JWT)
+    ///
+    /// Example: smalti ticket issue --key issuer.pem --node "$ID" --expires-in 12h
     #[command(after_long_help = EXIT_CODES)]
     Ticket(TicketArguments),
-    /// Joins a network, and shows it in the browser as it changes, until Ctrl-C. Prints the page's address.
+    /// Monitor a network in the browser
+    ///
+    /// Prints the address of the page, and runs until Ctrl-C.
+    ///
+    /// Example: smalti dashboard -n market -b "$NODE" --http 127.0.0.1:8090
     #[command(after_long_help = EXIT_CODES)]
     Dashboard(DashboardArguments),
-    /// Does something about a group: takes a backup or puts one back, hands over its leadership, removes a voter that is gone for good, has it go on after
-    /// it has lost its quorum, or pass over an entry at which it stops.
+    /// Manage Raft groups
     ///
     /// Each command prints its effect first, and asks for confirmation if it is dangerous. A node
     /// accepts commands from the operators that it names with `with_operators`. If it names none,
     /// it requires the credentials of a writer: the group's secret, write key and tickets, if any.
+    ///
+    /// Example: smalti group backup orders orders.backup -n market -b "$NODE"
     #[command(after_long_help = EXIT_CODES)]
     Group {
         #[command(subcommand)]
         command: Box<GroupCommand>,
+    },
+    /// Print a shell completion script
+    ///
+    /// Example: source <(smalti completions bash)
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
     },
 }
 
@@ -175,9 +199,15 @@ pub(crate) enum GroupCommand {
     ///
     /// Example: smalti group delete orders --operator-key-file operator.key
     Delete(OperatorArguments),
-    /// Hands the leadership of a group to another voter, for example before its node is stopped.
+    /// Transfer leadership to another voter
+    ///
+    /// Example: smalti group transfer orders
     Transfer(OperatorArguments),
-    /// Removes a voter whose node is gone for good, so that the group does not wait for it.
+    /// Remove a voter that has failed permanently
+    ///
+    /// Stop the node first, because a reachable voter is not removed.
+    ///
+    /// Example: smalti group remove orders market-2
     Remove {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -186,7 +216,12 @@ pub(crate) enum GroupCommand {
         #[arg(value_name = "PEER")]
         peer: String,
     },
-    /// Has a group go on that has lost its quorum for good, from what is left. ACKNOWLEDGED WRITES CAN BE LOST.
+    /// Force recovery after a permanent loss of quorum
+    ///
+    /// The group continues from the state of the surviving members. Acknowledged writes that were
+    /// stored only on the failed nodes are lost.
+    ///
+    /// Example: smalti group recover orders --dry-run
     Recover(OperatorArguments),
     /// Resolve a conflict by keeping one of two generations
     ///
@@ -212,16 +247,20 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The entry, as the logs of the nodes name it.
+        /// The entry, as shown in the logs of the nodes
         #[arg(value_name = "INDEX@TERM")]
         entry: Cursor,
     },
-    /// Writes the state of a group or collection to a file. The group goes on meanwhile.
+    /// Write the state of a group to a file
+    ///
+    /// The group stays available during the backup.
+    ///
+    /// Example: smalti group backup orders orders.backup
     Backup {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The file, which is not there yet.
+        /// The file to create
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
@@ -235,7 +274,7 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The file with the backup.
+        /// The backup file
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
@@ -271,50 +310,35 @@ impl GroupCommand {
     }
 }
 
-/// What all commands take that change a group.
+/// The options of all commands that change a group.
 #[derive(Debug, Args)]
 pub(crate) struct OperatorArguments {
     #[command(flatten)]
     pub(crate) observer: ObserverArguments,
 
-    /// Authenticate with this operator key [default: a new key]
-    ///
-    /// The key is 64 hexadecimal digits, or any other string, which is hashed to a key.
-    ///
-    /// Other users of this machine can read the command line, so prefer --operator-key-file.
-    #[arg(long, env = "SMALTI_OPERATOR_KEY", hide_env_values = true)]
-    #[arg(value_name = "KEY", value_parser = secret::parse)]
-    pub(crate) operator_key: Option<String>,
-
-    /// Read the operator key from a file
-    #[arg(
-        long,
-        env = "SMALTI_OPERATOR_KEY_FILE",
-        conflicts_with = "operator_key"
-    )]
-    #[arg(value_name = "FILE", value_parser = secret::read_file)]
-    pub(crate) operator_key_file: Option<String>,
-
-    /// The group, by its name or the beginning of its id, as `smalti inspect` shows them.
+    /// The group: its name, or a prefix of its id
     #[arg(value_name = "GROUP")]
     pub(crate) group: String,
 
-    /// Only says what would happen.
+    /// Print the effect without changing anything
     #[arg(long, env = "SMALTI_DRY_RUN")]
     pub(crate) dry_run: bool,
 
-    /// Does not ask whether to go on.
+    /// Do not ask for confirmation
     #[arg(long, short, env = "SMALTI_YES")]
     pub(crate) yes: bool,
 
     #[command(flatten)]
     pub(crate) credentials: CredentialArguments,
+
+    #[command(flatten)]
+    pub(crate) write_key: WriteKeyArguments,
 }
 
-/// What all commands take.
+/// The options of all commands that start a node.
 #[derive(Debug, Args)]
 pub(crate) struct CommonArguments {
-    /// The network: a name, or an id of 64 hexadecimal digits.
+    /// Set the network: a name, or an id of 64 hexadecimal digits
     #[arg(long, short, env = "SMALTI_NETWORK", value_name = "NAME")]
     pub(crate) network: String,
 
@@ -352,9 +376,21 @@ pub(crate) struct CommonArguments {
     #[arg(value_name = "FILE", value_parser = secret::read_file)]
     accepted_secret_file: Option<String>,
 
-    /// Where to listen [default: all interfaces, a free port].
+    /// Listen on this address [default: all interfaces, a free port]
     #[arg(long, short, env = "SMALTI_LISTEN", value_name = "IP:PORT")]
     pub(crate) listen: Option<SocketAddr>,
+
+    /// Discover peers using the Mainline DHT
+    ///
+    /// The other nodes must use the DHT too. The node publishes its addresses there, encrypted with
+    /// a key that is derived from the network's name and secret.
+    #[arg(long, env = "SMALTI_DHT")]
+    pub(crate) dht: bool,
+
+    /// Use a private DHT that is reachable through this node; may be repeated
+    #[arg(long, env = "SMALTI_DHT_NODE", value_name = "HOST:PORT")]
+    #[arg(value_delimiter = ',', requires = "dht")]
+    pub(crate) dht_node: Vec<String>,
 
     #[command(flatten)]
     pub(crate) logging: LoggingFlags,
@@ -374,11 +410,11 @@ impl CommonArguments {
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct LoggingFlags {
-    /// Logs more; twice for everything.
+    /// Log more; repeat for even more
     #[arg(long, short, env = "SMALTI_VERBOSE", action = clap::ArgAction::Count)]
     verbose: u8,
 
-    /// Logs nothing but errors.
+    /// Log only errors
     #[arg(long, short, env = "SMALTI_QUIET", conflicts_with = "verbose")]
     quiet: bool,
 }
@@ -405,16 +441,18 @@ pub(crate) struct NodeArguments {
     #[arg(long, env = "SMALTI_OPEN_NETWORK")]
     pub(crate) open_network: bool,
 
-    /// A directory in which the node keeps its secret key, so that it has the same id at each start, and what its
-    /// groups store. It is made where it is not there, for this network and this key; one node at a time has it.
+    /// Store the node's key and state in this directory
+    ///
+    /// The node then has the same id at each start. The directory is created if necessary, belongs
+    /// to one network and one key, and can be used by only one node at a time.
     #[arg(long, short, env = "SMALTI_DATA_DIR", value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 
-    /// A node to join through, as it prints itself; may be repeated. In the environment variable, several are
-    /// separated by spaces.
+    /// Join through this node; may be repeated
     ///
-    /// In place of its IP address there may be the name of its host (ID@HOST:PORT), which is resolved anew at each dial.
-    /// Where the network has a secret, the id may be left out (HOST:PORT): the node that answers there has to prove the secret.
+    /// Pass the line that `smalti node` prints. ID@HOST:PORT is resolved at each dial. If the
+    /// network has a secret, HOST:PORT suffices. In the environment variable, separate nodes with
+    /// spaces.
     #[arg(
         long,
         short,
@@ -435,19 +473,21 @@ pub(crate) struct NodeArguments {
     #[arg(long, env = "SMALTI_BOOTSTRAP_EXPECT", value_name = "NODES")]
     pub(crate) bootstrap_expect: Option<u32>,
 
-    /// Does not look for other nodes in the local network, which a node without --bootstrap does.
+    /// Disable local discovery (mDNS), which is used without --bootstrap
     #[arg(long, env = "SMALTI_NO_AUTO_BOOTSTRAP")]
     pub(crate) no_auto_bootstrap: bool,
 
-    /// Relays for nodes that cannot dial each other, as behind routers that translate addresses. This one must be reachable itself.
+    /// Relay traffic for nodes behind a NAT
+    ///
+    /// This node must be directly reachable.
     #[arg(long, env = "SMALTI_RELAY")]
     pub(crate) relay: bool,
 
-    /// Serves the node's metrics at this address, for Prometheus: /metrics, /livez and /readyz [default: not at all].
+    /// Serve /metrics, /livez and /readyz at this address
     #[arg(long, env = "SMALTI_PROMETHEUS_ADDR", value_name = "IP:PORT")]
     pub(crate) prometheus_addr: Option<SocketAddr>,
 
-    /// A tag of the node; may be repeated, or several separated by commas.
+    /// Tag the node; repeat the option, or separate tags with commas
     #[arg(
         long,
         short,
@@ -498,9 +538,12 @@ pub(crate) struct InspectArguments {
     #[command(flatten)]
     pub(crate) observer: ObserverArguments,
 
-    /// Prints JSON instead of a table.
+    /// Print JSON instead of tables
     #[arg(long, env = "SMALTI_JSON")]
     pub(crate) json: bool,
+
+    #[command(flatten)]
+    pub(crate) credentials: CredentialArguments,
 }
 
 #[derive(Debug, Args)]
@@ -508,7 +551,9 @@ pub(crate) struct DashboardArguments {
     #[command(flatten)]
     pub(crate) observer: ObserverArguments,
 
-    /// Where the page is served. Anybody who can reach it sees the ids, names and addresses of the network.
+    /// Serve the page at this address
+    ///
+    /// The page has no authentication, and shows the ids, names and addresses of the network.
     #[arg(
         long,
         env = "SMALTI_HTTP",
@@ -526,38 +571,40 @@ pub(crate) struct DashboardArguments {
     pub(crate) allowed_host: Vec<String>,
 }
 
-/// What all commands take that look into a network.
+/// The options of all commands that inspect a network.
 #[derive(Debug, Args)]
 pub(crate) struct ObserverArguments {
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 
-    /// A node to join through, as it prints itself; may be repeated. In the environment variable, several are
-    /// separated by spaces.
+    /// Join through this node; may be repeated
     ///
-    /// In place of its IP address there may be the name of its host (ID@HOST:PORT), which is resolved anew at each dial.
-    /// Where the network has a secret, the id may be left out (HOST:PORT): the node that answers there has to prove the secret.
+    /// Pass the line that `smalti node` prints. ID@HOST:PORT is resolved at each dial. If the
+    /// network has a secret, HOST:PORT suffices. In the environment variable, separate nodes with
+    /// spaces.
     #[arg(
         long,
         short,
         env = "SMALTI_BOOTSTRAP",
         value_name = "ID@IP:PORT",
         value_delimiter = ' ',
-        required = true
+        required_unless_present = "dht"
     )]
     pub(crate) bootstrap: Vec<BootstrapPeer>,
 
-    /// A tag or a stream to show by this name where no peer tells it; may be repeated, or several separated by
-    /// commas.
+    /// Show this name for the tag or stream whose id is derived from it
+    ///
+    /// Use this option if no peer reports the name. Repeat it, or separate names with commas.
     #[arg(long, env = "SMALTI_LABEL", value_name = "NAME", value_delimiter = ',')]
     pub(crate) label: Vec<String>,
 
-    /// How long to wait, in seconds, for the network to be known.
+    /// Wait this long to discover the network (30 with --dht)
     #[arg(
         long,
         env = "SMALTI_TIMEOUT",
         value_name = "SECONDS",
         default_value = "10",
+        default_value_if("dht", "true", "30"),
         value_parser = parse_seconds
     )]
     pub(crate) timeout: Duration,
@@ -626,11 +673,28 @@ mod tests {
         let arguments = Arguments::command();
         let options = arguments.find_subcommand("node").unwrap().get_arguments();
         for name in options.filter_map(|option| option.get_env()?.to_str()) {
-            if !["SMALTI_VERBOSE", "SMALTI_QUIET"].contains(&name) {
+            // These variables configure the logger and the runtime, not the builder.
+            if !["SMALTI_VERBOSE", "SMALTI_QUIET", "SMALTI_DHT_NODE"].contains(&name) {
                 let result =
                     smalti::NetworkBuilder::from_vars([("SMALTI_NETWORK", "a"), (name, "")]);
                 assert_eq!(result.err().expect(name).variable(), name);
             }
+        }
+    }
+
+    #[test]
+    fn every_command_has_a_short_summary_and_an_example() {
+        let mut commands = vec![("smalti".to_owned(), Arguments::command())];
+        while let Some((path, command)) = commands.pop() {
+            let summary = command.get_about().unwrap().to_string();
+            let verb = summary.split([' ', ',']).next().unwrap();
+            assert!(summary.len() <= 60 && !verb.ends_with('s'), "{summary}");
+            let help = command.get_long_about().unwrap().to_string();
+            let example = help.split_once("Example: ").map(|it| it.1);
+            assert!(example.is_some_and(|it| it.contains(&path)), "{path}");
+            let subcommands = command.get_subcommands();
+            commands
+                .extend(subcommands.map(|it| (format!("{path} {}", it.get_name()), it.clone())));
         }
     }
 

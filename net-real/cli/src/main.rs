@@ -2,6 +2,7 @@
 
 mod args;
 mod dashboard;
+mod data;
 mod group;
 mod id;
 mod inspect;
@@ -14,7 +15,7 @@ mod top;
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use smalti::network;
 use tracing_subscriber::EnvFilter;
 
@@ -38,12 +39,24 @@ fn main() -> ExitCode {
         Command::Node(arguments) => ended(runtime.block_on(node::run(arguments))),
         Command::Dashboard(arguments) => ended(runtime.block_on(dashboard::run(arguments))),
         Command::Group { command } => judged(runtime.block_on(group::run(*command))),
+        Command::Get(arguments) => judged(runtime.block_on(data::get(arguments))),
+        Command::Watch(arguments) => judged(runtime.block_on(data::watch(arguments))),
+        Command::Tap(arguments) => judged(runtime.block_on(data::tap(arguments))),
+        Command::Completions { shell } => ended(completions(shell)),
         Command::Id(arguments) => ended(id::run(&arguments)),
         Command::Inspect(arguments) => judged(runtime.block_on(inspect::run(arguments))),
         Command::Secret(_) => ended(secret::run()),
         Command::Ticket(arguments) => judged(ticket::run(arguments)),
         Command::Top(arguments) => judged(runtime.block_on(top::run(arguments))),
     }
+}
+
+/// Prints the completion script for `shell`.
+fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
+    // `generate` panics if a write fails, so it must not write to a pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), "smalti", &mut script);
+    print(&String::from_utf8_lossy(&script))
 }
 
 /// The exit code of a command that runs until it is told to end.

@@ -1,8 +1,10 @@
 //! `smalti node`: a node without an application.
 
+use std::sync::Arc;
+
 use smalti::discovery::Config;
-use smalti::primitives::Duration;
-use smalti::{Network, NetworkBuilder, standalone};
+use smalti::time::Duration;
+use smalti::{Network, NetworkBuilder, QuicRuntime, standalone};
 
 use crate::args::{CommonArguments, NodeArguments};
 use crate::{Failure, print};
@@ -39,7 +41,9 @@ pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
     if let Some(address) = arguments.prometheus_addr {
         builder = builder.with_prometheus_addr(address);
     }
-    let network = builder.build().await?;
+    let network = builder
+        .build_on(Arc::new(runtime(&arguments.common)))
+        .await?;
     let running = standalone::run(&network);
     // The one line that other nodes take for `--bootstrap`.
     print(&format!("{}\n", network.local().addr()))?;
@@ -55,5 +59,16 @@ pub(crate) fn configure(common: &CommonArguments) -> NetworkBuilder {
     if let Some(secret) = common.accepted_secret() {
         builder = builder.with_accepted_secret(secret);
     }
+    if common.dht {
+        builder = builder.with_dht();
+    }
     builder
+}
+
+/// Creates the runtime of the command's node.
+pub(crate) fn runtime(common: &CommonArguments) -> QuicRuntime {
+    match common.dht_node.is_empty() {
+        true => QuicRuntime::new(),
+        false => QuicRuntime::new().with_dht_nodes(common.dht_node.clone()),
+    }
 }

@@ -23,25 +23,33 @@ pub(crate) struct TicketArguments {
 
 #[derive(Debug, Subcommand)]
 enum TicketCommand {
-    /// Prints a new private key, which signs tokens: redirect it into a file that nobody else can read. With --of, prints the public key that belongs to one, which checks them.
+    /// Generate a signing key, or print its public key
+    ///
+    /// The private key signs tokens, so store it in a file that other users cannot read.
+    ///
+    /// Example: (umask 077; smalti ticket key > issuer.pem)
     Key {
-        /// How the key signs.
+        /// Set the signature algorithm
         #[arg(long, env = "SMALTI_ALGORITHM", default_value = "ed-dsa")]
         algorithm: KeyKind,
 
-        /// A private key, whose public key is printed.
+        /// Print the public key of this private key
         #[arg(long, env = "SMALTI_OF", value_name = "FILE")]
         of: Option<PathBuf>,
     },
-    /// Prints a token for a node, which no other node can use.
+    /// Issue a token that only one node can use
+    ///
+    /// Example: smalti ticket issue --key issuer.pem --node "$ID" --audience shop
     Issue(Box<IssueArguments>),
-    /// Says what a token claims, and with --key whether it was signed by that key.
+    /// Print the claims of a token and verify its signature
+    ///
+    /// Example: smalti ticket show --key issuer.pub < token
     Show {
         /// The token [default: standard input].
         #[arg(value_name = "TOKEN")]
         token: Option<String>,
 
-        /// The public key.
+        /// Verify the signature with this public key
         #[arg(long, env = "SMALTI_KEY", value_name = "FILE")]
         key: Option<PathBuf>,
     },
@@ -55,27 +63,27 @@ enum KeyKind {
 
 #[derive(Debug, Args)]
 struct IssueArguments {
-    /// The private key that signs it.
+    /// Sign with this private key
     #[arg(long, env = "SMALTI_KEY", value_name = "FILE")]
     key: PathBuf,
 
-    /// The node that it is for, by its id.
+    /// Bind the token to the node with this id
     #[arg(long, env = "SMALTI_NODE", value_name = "PEER")]
     node: PeerId,
 
-    /// The name of the key, where those who check tokens have several.
+    /// Set the key id (kid), for validators that have several keys
     #[arg(long, env = "SMALTI_KEY_ID", value_name = "NAME")]
     key_id: Option<String>,
 
-    /// Who issues it.
+    /// Set the issuer (iss)
     #[arg(long, env = "SMALTI_ISSUER", value_name = "NAME")]
     issuer: Option<String>,
 
-    /// Whom it speaks of [default: the node].
+    /// Set the subject (sub) [default: the node]
     #[arg(long, env = "SMALTI_SUBJECT", value_name = "NAME")]
     subject: Option<String>,
 
-    /// Whom it is for; may be repeated, or several separated by commas.
+    /// Set the audience (aud); repeat the option, or separate names with commas
     #[arg(
         long,
         env = "SMALTI_AUDIENCE",
@@ -84,7 +92,7 @@ struct IssueArguments {
     )]
     audience: Vec<String>,
 
-    /// How long it counts: a number with s, m, h or d.
+    /// Set the lifetime: a number with s, m, h or d
     #[arg(long, env = "SMALTI_EXPIRES_IN", value_name = "TIME", default_value = "1h", value_parser = parse_time)]
     expires_in: Duration,
 }

@@ -7,6 +7,7 @@ mod churn;
 mod declarations;
 mod first_contact;
 mod functions;
+mod json_reads;
 mod leases;
 #[path = "../common/log.rs"]
 mod log;

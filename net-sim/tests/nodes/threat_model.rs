@@ -10,10 +10,11 @@ use futures_util::SinkExt;
 use smalti_base::id::{GroupId, PeerId, StoreId};
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
-use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::collections::{CollectionConfig, JsonEvent, Map};
 use smalti_core::declare::FunctionDef;
 use smalti_core::groups::{DeleteError, GroupCredentials, JoinError, WriteKey};
 use smalti_core::network::Access;
+use smalti_core::streams::Json;
 use smalti_core::tickets::{
     Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
 };
@@ -41,7 +42,7 @@ smalti_core::function!(Pay = fn(u8) -> u8, "pay", require_ticket: Staff);
 smalti_core::function!(Audit = fn(u8) -> u8, "audit", require_ticket: Staff);
 
 /// Accepts a ticket until the time that the ticket contains.
-struct Staff;
+pub(crate) struct Staff;
 
 impl TicketValidator for Staff {
     fn class(&self) -> TicketClass {
@@ -55,7 +56,7 @@ impl TicketValidator for Staff {
     }
 }
 
-fn add_ticket(network: &Network, lifetime: Duration) -> AppResult {
+pub(crate) fn add_ticket(network: &Network, lifetime: Duration) -> AppResult {
     let until = (network.clock().wall() + lifetime).as_micros();
     let ticket = Ticket::new(Staff.class(), until.to_le_bytes().to_vec());
     Ok(network.discovery().add_ticket(ticket)?)
@@ -206,14 +207,13 @@ async fn perform(
     board: &Shared,
 ) -> AppResult {
     let observed = |name: &'static str| until(move || board.borrow().seen.contains(name));
+    let group = board.borrow().prices.ok_or("no group")?;
+    let credentials = match party.has_group_key {
+        true => party.config().credentials(PRICES, group),
+        false => GroupCredentials::new(group),
+    };
     let backup = async |node| -> AppResult {
-        let mut credentials = GroupCredentials::new(board.borrow().prices.ok_or("no group")?);
-        if party.has_group_key {
-            credentials = party
-                .config()
-                .credentials(PRICES, board.borrow().prices.ok_or("no group")?);
-        }
-        network.backup(node, credentials, |_| {}).await?;
+        network.backup(node, &credentials, |_| {}).await?;
         Ok(())
     };
     match operation {
@@ -240,6 +240,20 @@ async fn perform(
                 .await
                 .map(drop)
                 .ok_or("the node has stopped")?)
+        }
+        "Tap the stream" => {
+            let orders = network
+                .streams()
+                .consumer::<Json>()
+                .with_stream_id("orders");
+            orders.build()?.recv().await.ok_or("the node has stopped")?;
+            Ok(())
+        }
+        "Get the collection" | "Watch the collection" => {
+            let watch = operation.starts_with("Watch");
+            let mut reader = network.read_json(server, &credentials, watch).await?;
+            while reader.recv().await?.ok_or("the read has ended")? != JsonEvent::Synced {}
+            Ok(())
         }
         "Produce the stream" => {
             let mut reports = Reports::producer(network).build()?;

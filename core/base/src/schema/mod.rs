@@ -30,6 +30,7 @@
 //! | `common` | what two types have in common |
 //! | `lost` | what a value has lost on its way through another type |
 //! | `copy` | finds the end of a value among others |
+//! | `json` | converts a value to JSON |
 //! | `compare` | where two schemas are not the same |
 //! | `difference` | where that fails, and why |
 
@@ -54,6 +55,7 @@ mod difference;
 mod examples;
 mod filled;
 mod fit;
+mod json;
 mod known;
 mod labels;
 mod lost;
@@ -72,6 +74,7 @@ pub use copy::{Copier, CopyError};
 pub use difference::{Difference, ReadError};
 pub use filled::Field;
 pub use fit::{Fit, fit};
+pub use json::to_json;
 pub use known::{TypeInfo, encode_exactly, encode_into, encode_readable, filled, is_same};
 pub use lost::lost;
 pub use recast::recast;

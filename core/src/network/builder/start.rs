@@ -57,6 +57,7 @@ impl Listeners {
             admin: admin::Listeners {
                 inspections: protocols.listen(),
                 operations: protocols.listen(),
+                reads: protocols.listen(),
             },
             tickets: protocols.listen(),
             calls: protocols.listen(),

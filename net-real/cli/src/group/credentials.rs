@@ -1,4 +1,4 @@
-//! The options with which `smalti group` proves its access to a group and verifies the members.
+//! The options with which a command proves its access to a group and verifies the members.
 
 use std::path::PathBuf;
 
@@ -6,11 +6,13 @@ use clap::Args;
 use smalti::collections::CollectionConfig;
 use smalti::groups::{GroupCredentials, GroupKey, OperationError, OperationRefused, WriteKey};
 use smalti::tickets::{Jwt, Ticket, Token, VerifyingKey};
-use smalti::{GroupId, PeerId, UniqueId};
+use smalti::{GroupId, PeerId, SecretKey, UniqueId};
 
+use crate::observer::Observer;
 use crate::{Failure, secret};
 
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Credentials")]
 pub(crate) struct CredentialArguments {
     /// Set the group key, or the secret of the collection
     ///
@@ -31,6 +33,28 @@ pub(crate) struct CredentialArguments {
     #[arg(value_parser = secret::read_file, conflicts_with = "group_secret")]
     group_secret_file: Option<String>,
 
+    /// Set the collection's name or store id [default: as reported]
+    ///
+    /// The key of a collection, or of a group with a named key, is derived from its name. This
+    /// option is required only if the nodes report a different name, for example because the
+    /// application uses a raw id.
+    #[arg(long, env = "SMALTI_COLLECTION", value_name = "NAME")]
+    collection: Option<String>,
+
+    /// Trust members without verifying their tickets
+    ///
+    /// Use this option if --ticket-key cannot verify the group's tickets. A node that has the
+    /// group's keys but no ticket can then receive the command, including a backup.
+    #[arg(long, env = "SMALTI_NO_TICKET_CHECK", conflicts_with = "ticket_key")]
+    no_ticket_check: bool,
+
+    #[command(flatten)]
+    tickets: TicketArguments,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Credentials")]
+pub(crate) struct WriteKeyArguments {
     /// Set the write key of the group or collection
     ///
     /// Pass the string that the application passes to `WriteKey::from_secret`, or the key as 64
@@ -48,14 +72,29 @@ pub(crate) struct CredentialArguments {
     #[arg(long, env = "SMALTI_WRITE_KEY_FILE", value_name = "FILE")]
     #[arg(value_parser = secret::read_file, conflicts_with = "write_key")]
     write_key_file: Option<String>,
+}
 
-    /// Set the collection's name or store id [default: as reported]
+/// The identity of the command, its tickets, and the validation of other nodes' tickets.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Credentials")]
+pub(crate) struct TicketArguments {
+    /// Authenticate with this operator key [default: a new key]
     ///
-    /// The key of a collection, or of a group with a named key, is derived from its name. This
-    /// option is required only if the nodes report a different name, for example because the
-    /// application uses a raw id.
-    #[arg(long, env = "SMALTI_COLLECTION", value_name = "NAME")]
-    collection: Option<String>,
+    /// The key is 64 hexadecimal digits, or any other string, which is hashed to a key.
+    ///
+    /// Other users of this machine can read the command line, so prefer --operator-key-file.
+    #[arg(long, env = "SMALTI_OPERATOR_KEY", hide_env_values = true)]
+    #[arg(value_name = "KEY", value_parser = secret::parse)]
+    operator_key: Option<String>,
+
+    /// Read the operator key from a file
+    #[arg(
+        long,
+        env = "SMALTI_OPERATOR_KEY_FILE",
+        conflicts_with = "operator_key"
+    )]
+    #[arg(value_name = "FILE", value_parser = secret::read_file)]
+    operator_key_file: Option<String>,
 
     /// Present this JWT to the members; may be repeated
     ///
@@ -95,27 +134,17 @@ pub(crate) struct CredentialArguments {
         requires = "ticket_key"
     )]
     ticket_audience: Option<String>,
-
-    /// Trust members without verifying their tickets
-    ///
-    /// Use this option if --ticket-key cannot verify the group's tickets. A node that has the
-    /// group's keys but no ticket can then receive the command, including a backup.
-    #[arg(long, env = "SMALTI_NO_TICKET_CHECK", conflicts_with = "ticket_key")]
-    no_ticket_check: bool,
 }
 
-/// The parsed [`CredentialArguments`].
-pub(super) struct Credentials {
-    secret: Option<GroupKey>,
-    write_key: Option<WriteKey>,
-    collection: Option<String>,
-    pub(super) tickets: Vec<Ticket>,
-    validator: Option<Jwt>,
-    no_ticket_check: bool,
+/// The parsed [`TicketArguments`].
+pub(crate) struct Tickets {
+    pub(crate) key: Option<SecretKey>,
+    own: Vec<Ticket>,
+    pub(crate) validator: Option<Jwt>,
 }
 
-impl Credentials {
-    pub(super) fn new(arguments: CredentialArguments) -> Result<Self, Failure> {
+impl Tickets {
+    pub(crate) fn new(arguments: TicketArguments) -> Result<Self, Failure> {
         let tokens = arguments.ticket.iter().chain(&arguments.ticket_file);
         let tickets = tokens.map(|token| Token::ticket(token));
         let tickets = tickets
@@ -132,30 +161,67 @@ impl Credentials {
             let jwt = issuers.fold(Jwt::with_key(key), Jwt::allow_issuer);
             validator = Some((arguments.ticket_audience.iter()).fold(jwt, Jwt::allow_audience));
         }
+        let key = arguments.operator_key.or(arguments.operator_key_file);
+        Ok(Self {
+            key: key.as_deref().map(secret::derive_key),
+            own: tickets,
+            validator,
+        })
+    }
+
+    /// Adds the tickets to the observer's node.
+    pub(crate) fn present(&self, observer: &Observer) -> Result<(), Failure> {
+        for ticket in &self.own {
+            let added = observer.network().discovery().add_ticket(ticket.clone());
+            let failed = |error| Failure::Impossible(format!("failed to add a ticket: {error}"));
+            added.map_err(failed)?;
+        }
+        Ok(())
+    }
+}
+
+/// The parsed [`CredentialArguments`].
+pub(crate) struct Credentials {
+    secret: Option<GroupKey>,
+    write_key: Option<WriteKey>,
+    collection: Option<String>,
+    pub(crate) tickets: Tickets,
+    no_ticket_check: bool,
+}
+
+impl Credentials {
+    pub(crate) fn new(
+        arguments: CredentialArguments,
+        write_key: Option<WriteKeyArguments>,
+    ) -> Result<Self, Failure> {
         let secret = arguments.group_secret.or(arguments.group_secret_file);
-        let write_key = arguments.write_key.or(arguments.write_key_file);
+        let write_key = write_key.and_then(|it| it.write_key.or(it.write_key_file));
         Ok(Self {
             secret: secret.as_deref().map(GroupKey::from_secret),
             write_key: write_key.as_deref().map(WriteKey::from_secret),
             collection: arguments.collection,
-            tickets,
-            validator,
+            tickets: Tickets::new(arguments.tickets)?,
             no_ticket_check: arguments.no_ticket_check,
         })
     }
 
+    /// Returns the operator key.
+    pub(crate) fn key(&self) -> Option<SecretKey> {
+        self.tickets.key.clone()
+    }
+
     /// Returns whether the user has passed a key, which no group of an impostor can match.
-    pub(super) const fn has_keys(&self) -> bool {
+    pub(crate) const fn has_keys(&self) -> bool {
         self.secret.is_some() || self.write_key.is_some()
     }
 
     /// Returns whether the user has either enabled or declined the check of the members' tickets.
-    pub(super) const fn covers_tickets(&self) -> bool {
-        self.validator.is_some() || self.no_ticket_check
+    pub(crate) const fn covers_tickets(&self) -> bool {
+        self.tickets.validator.is_some() || self.no_ticket_check
     }
 
     /// Returns the credentials for `group`, which is a plain group or the collection `name`.
-    pub(super) fn of(&self, group: GroupId, name: &str) -> GroupCredentials {
+    pub(crate) fn of(&self, group: GroupId, name: &str) -> GroupCredentials {
         let mut config = CollectionConfig::default();
         if let Some(secret) = &self.secret {
             config = config.with_secret(secret.clone());
@@ -163,7 +229,7 @@ impl Credentials {
         if let Some(key) = &self.write_key {
             config = config.with_write_secret(key.clone());
         }
-        if let Some(validator) = &self.validator {
+        if let Some(validator) = &self.tickets.validator {
             config = config.require_ticket(validator.clone());
         }
         let name = self.collection.as_deref().unwrap_or(name);
@@ -178,7 +244,7 @@ impl Credentials {
 }
 
 /// Describes the failure of a request to `peer`, and names the option that can fix it.
-pub(super) fn explain(peer: PeerId, error: &OperationError) -> String {
+pub(crate) fn explain(peer: PeerId, error: &OperationError) -> String {
     let remedy = match error {
         OperationError::Refused(OperationRefused::NotAnOperator) => {
             "; pass an operator's key with --operator-key-file"

@@ -13,14 +13,16 @@ use futures_util::future::join_all;
 use smalti::groups::{Operation, OperationError, OperationRefused};
 use tokio::sync::oneshot;
 
-pub(crate) use self::credentials::CredentialArguments;
-use self::credentials::{Credentials, explain};
+pub(crate) use self::credentials::{
+    CredentialArguments, Credentials, TicketArguments, Tickets, WriteKeyArguments, explain,
+};
 pub(crate) use self::plan::Action;
 use self::plan::Plan;
 use self::target::Target;
+pub(crate) use self::target::{ambiguous, select};
 use crate::args::{GroupCommand, OperatorArguments};
 use crate::observer::{Observer, observe};
-use crate::{Failure, print, secret};
+use crate::{Failure, print};
 
 /// How long the group has for it: a lost quorum is certain to its members after a few seconds.
 const DONE_WITHIN: Duration = Duration::from_secs(30);
@@ -28,7 +30,7 @@ const DONE_WITHIN: Duration = Duration::from_secs(30);
 /// How often is looked whether it is done.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-const UNCHECKED_TICKETS: &str = "the group requires tickets, but the tickets of its members are \
+pub(crate) const UNCHECKED_TICKETS: &str = "the group requires tickets, but the tickets of its members are \
     not verified; pass the issuer's public key with --ticket-key, or pass --no-ticket-check";
 
 /// Gives whether it was done.
@@ -36,22 +38,15 @@ pub(crate) async fn run(command: GroupCommand) -> Result<bool, Failure> {
     let (arguments, action) = command.into_parts();
     let OperatorArguments {
         observer,
-        operator_key,
-        operator_key_file,
+        write_key,
         group,
         dry_run,
         yes,
         credentials,
     } = arguments;
-    let key = operator_key.or(operator_key_file);
-    let key = key.as_deref().map(secret::derive_key);
-    let credentials = Credentials::new(credentials)?;
-    observe(observer, key, async |observer| {
-        for ticket in &credentials.tickets {
-            let added = observer.network().discovery().add_ticket(ticket.clone());
-            let failed = |error| Failure::Impossible(format!("failed to add a ticket: {error}"));
-            added.map_err(failed)?;
-        }
+    let credentials = Credentials::new(credentials, Some(write_key))?;
+    observe(observer, credentials.key(), async |observer| {
+        credentials.tickets.present(observer)?;
         let target = Target::find(observer, &group, &credentials).await?;
         if let Action::Backup(file) | Action::Restore(file) = &action {
             if target.has_unchecked_tickets {

@@ -320,6 +320,9 @@ mod tests {
             committed: 9,
             voters: vec![peer(1), peer(2), peer(3)],
             missing: (!has_quorum).then(|| vec![peer(3)]),
+            collection: None,
+            tolerates: 0,
+            leases: None,
             members: vec![member(1), member(2)],
         };
         Report {

@@ -110,7 +110,7 @@ impl Target {
 }
 
 /// Returns the groups that match `wanted`, and whether they match by id.
-fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId>, bool), String> {
+pub(crate) fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId>, bool), String> {
     let groups = |matches: &dyn Fn(&Claim) -> bool| -> BTreeSet<GroupId> {
         let claims = claims.iter().filter(|it| matches(it));
         claims.map(|it| it.group).collect()
@@ -134,7 +134,7 @@ fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId>, bool), S
     })
 }
 
-fn ambiguous<'a>(wanted: &str, groups: impl Iterator<Item = &'a GroupId>) -> Failure {
+pub(crate) fn ambiguous<'a>(wanted: &str, groups: impl Iterator<Item = &'a GroupId>) -> Failure {
     let ids = Vec::from_iter(groups.map(GroupId::to_string)).join(", ");
     Failure::Impossible(format!(
         "several groups are called '{wanted}': pass the id of one ({ids}), or its secret"
@@ -158,6 +158,7 @@ mod tests {
             peer: PeerId::from_bytes([1; 32]),
             group: id(byte),
             name: name.to_owned(),
+            is_leader: false,
         });
         let selected = |wanted| select(&claims, wanted);
         assert_eq!(selected("prices"), Ok(([id(0x11)].into(), false)));

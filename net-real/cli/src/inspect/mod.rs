@@ -1,10 +1,12 @@
 //! `smalti inspect`: joins, waits until the network is known, asks all peers how they stand, prints it, and leaves.
 
+mod leases;
 pub(crate) mod table;
 
 use std::time::Duration;
 
 use crate::args::InspectArguments;
+use crate::group::Credentials;
 use crate::observer::observe;
 use crate::{Failure, print};
 
@@ -13,9 +15,13 @@ const RATES_OVER: Duration = Duration::from_millis(500);
 
 /// Gives whether all is well.
 pub(crate) async fn run(arguments: InspectArguments) -> Result<bool, Failure> {
-    let looked = observe(arguments.observer, None, async |observer| {
+    let credentials = Credentials::new(arguments.credentials, None)?;
+    let looked = observe(arguments.observer, credentials.key(), async |observer| {
+        credentials.tickets.present(observer)?;
         observer.sleep(RATES_OVER).await;
-        Ok(observer.observe().await)
+        let mut report = observer.observe().await;
+        leases::add(observer, &credentials, &mut report.groups).await;
+        Ok(report)
     });
     let report = looked.await?;
     if !report.settled {

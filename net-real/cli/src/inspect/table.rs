@@ -19,7 +19,12 @@ impl Report {
         let functions = self.functions.iter().map(function_row).collect();
         append(&mut text, FUNCTION_COLUMNS, functions);
         let groups = self.groups.iter().flat_map(member_rows).collect();
-        append(&mut text, MEMBER_COLUMNS, groups);
+        append(
+            &mut text,
+            with_tolerance(MEMBER_COLUMNS, "TOLERATES"),
+            groups,
+        );
+        self.append_leases(&mut text);
         // Writing to a string cannot fail.
         let _ = match self.problems.len() {
             0 => writeln!(text, "\nall is well"),
@@ -30,6 +35,29 @@ impl Report {
             let _ = writeln!(text, "  {problem}");
         }
         text
+    }
+
+    fn append_leases(&self, text: &mut String) {
+        let groups = self.groups.iter();
+        let groups = groups.filter_map(|it| Some((shortened(&it.name), it.leases.as_ref()?)));
+        let rows = groups.clone().flat_map(|(name, leases)| {
+            let held = leases.held.iter();
+            held.map(move |it| {
+                [
+                    name.clone(),
+                    it.key.clone(),
+                    it.holder.short(),
+                    it.token.to_string(),
+                ]
+            })
+        });
+        append(text, ["LEASES", "KEY", "HOLDER", "TOKEN"], rows.collect());
+        for (name, _) in groups.filter(|(_, leases)| !leases.complete) {
+            let _ = writeln!(
+                text,
+                "\nnot all leases of {name} are shown; run `smalti get {name}`"
+            );
+        }
     }
 
     fn peers_table(&self) -> String {
@@ -130,16 +158,23 @@ pub(crate) fn member_row(group: &Group, member: &Member) -> [String; 7] {
 }
 
 /// The members of a group, the leader first. What is the same for all is said once.
-fn member_rows(group: &Group) -> Vec<[String; 7]> {
+fn member_rows(group: &Group) -> Vec<[String; 8]> {
     let mut members: Vec<&Member> = group.members.iter().collect();
     members.sort_by_key(|member| (member.role != "leader", member.peer));
-    let mut rows: Vec<_> = members.iter().map(|it| member_row(group, it)).collect();
+    let row = |it| with_tolerance(member_row(group, it), group.tolerates.to_string());
+    let mut rows: Vec<_> = members.into_iter().map(row).collect();
     for row in rows.iter_mut().skip(1) {
-        for of_group in [0, 3, 4] {
+        for of_group in [0, 3, 4, 5] {
             row[of_group].clear();
         }
     }
     rows
+}
+
+/// Inserts the `TOLERATES` column, for which `smalti top` has no room.
+fn with_tolerance<T>(row: [T; 7], tolerates: T) -> [T; 8] {
+    let [group, peer, role, term, committed, behind, state] = row;
+    [group, peer, role, term, committed, tolerates, behind, state]
 }
 
 /// Appends a table, where it has any rows.
@@ -299,6 +334,9 @@ all is well
             committed: 1_207,
             voters: vec![peer(1), peer(2)],
             missing: None,
+            collection: None,
+            tolerates: 0,
+            leases: None,
             members: vec![
                 member(1, "follower", 2, false),
                 member(2, "leader", 0, true),
@@ -312,9 +350,9 @@ orders  1          1          1200        80000    3       100000
 FUNCTION    HANDLERS  CALLERS  CALLS/S  MEAN      REFUSED
 shop.price  2         1        100      1.250 ms  7
 
-GROUP   PEER        ROLE      TERM  COMMITTED  BEHIND  STATE
-prices  0202020202  leader    4     1207       0       online
-        0101010101  follower                   2       catching up
+GROUP   PEER        ROLE      TERM  COMMITTED  TOLERATES  BEHIND  STATE
+prices  0202020202  leader    4     1207       0          0       online
+        0101010101  follower                              2       catching up
 
 1 problem:
   0101010101 has not caught up with group prices

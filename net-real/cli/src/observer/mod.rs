@@ -17,12 +17,12 @@ use smalti_base::wire::Alpn;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::report::{Answers, Names};
-pub(crate) use self::report::{Function, Group, Member, Peer, Report, Stream};
+pub(crate) use self::report::{Function, Group, Lease, Leases, Member, Peer, Report, Stream};
 #[cfg(test)]
 pub(crate) use self::report::{Reason, Unread};
 use crate::Failure;
 use crate::args::ObserverArguments;
-use crate::node::configure;
+use crate::node::{configure, runtime};
 
 /// The network counts as known when no peer has come or gone for this long. A join takes two round trips or
 /// three from there on.
@@ -56,6 +56,7 @@ pub(crate) struct Claim {
     pub(crate) peer: PeerId,
     pub(crate) group: GroupId,
     pub(crate) name: String,
+    pub(crate) is_leader: bool,
 }
 
 /// What peers said the last time.
@@ -83,12 +84,13 @@ pub(crate) async fn observe<R>(
     let mut terminate = terminate.map_err(Failure::Signals)?;
     let mut hangup = hangup.map_err(Failure::Signals)?;
 
-    let runtime = Arc::new(QuicRuntime::new());
+    let runtime = Arc::new(runtime(&arguments.common));
     let config = Config::builder()
         .with_bootstrap(arguments.bootstrap.clone())
         .with_rtt_probe_interval(RTT_PROBE_INTERVAL);
     let mut builder = configure(&arguments.common)
         .without_name()
+        .no_auto_bootstrap()
         .with_discovery(config);
     if arguments.common.network_secret().is_none() {
         // The nodes of the network log the warning. An observer cannot fix its cause.
@@ -151,11 +153,17 @@ impl Observer {
     /// Inspects all peers, and returns the memberships that they report.
     pub(crate) async fn claims(&mut self) -> Vec<Claim> {
         self.latest = ask(&self.network, &self.runtime, Some(&self.latest)).await;
+        self.latest_claims()
+    }
+
+    /// Returns the memberships that the peers reported in the latest inspection.
+    pub(crate) fn latest_claims(&self) -> Vec<Claim> {
         let claims = self.latest.answers.iter().flat_map(|(peer, answer)| {
             answer.groups.iter().map(|it| Claim {
                 peer: *peer,
                 group: it.group,
                 name: it.name.to_string(),
+                is_leader: it.is_online && it.leader == Some(*peer),
             })
         });
         claims.collect()
@@ -239,7 +247,7 @@ async fn ask(network: &Network, runtime: &QuicRuntime, before: Option<&Asked>) -
     }
 }
 
-/// Takes over the catalog of the first bootstrap peer that gives it.
+/// Fetches the catalog from the first bootstrap peer that answers, or waits for a DHT peer.
 async fn join(
     network: &Network,
     runtime: &QuicRuntime,
@@ -268,6 +276,23 @@ async fn join(
                 reasons.push(format!("{peer}: {reason}"));
             }
         }
+    }
+    if arguments.common.dht {
+        let mut catalog = network.discovery().catalog_watch();
+        let is_found = smalti::select! {
+            found = catalog.wait_for(|it| it.peers_count() > 0) => found.is_ok(),
+            () = runtime.sleep_until(deadline, "DHT") => false,
+        };
+        if is_found {
+            return Ok(());
+        }
+        reasons.push(
+            "no peer was found in the DHT; check the network name and secret, and that the nodes \
+             use the DHT"
+                .to_owned(),
+        );
+    } else if reasons.is_empty() {
+        reasons.push("pass --bootstrap or --dht".to_owned());
     }
     Err(Failure::NotJoined {
         network: arguments.common.network.clone(),

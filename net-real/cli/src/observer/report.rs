@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::Serialize;
+use smalti::collections::CollectionKind;
 use smalti::discovery::Catalog;
 use smalti::functions::FunctionReport;
 use smalti::groups::{Conflict, GroupReport, Role, Unavailable};
@@ -116,7 +117,29 @@ pub(crate) struct Group {
     pub(crate) voters: Vec<PeerId>,
     /// The voters that are silent, where the group has lost its quorum.
     pub(crate) missing: Option<Vec<PeerId>>,
+    /// The kind of the collection, or `None` for a custom state machine.
+    pub(crate) collection: Option<CollectionKind>,
+    /// The number of further voters that can fail before the group loses its quorum.
+    pub(crate) tolerates: usize,
+    /// The leases, if the group holds leases and the command has tried to read them.
+    pub(crate) leases: Option<Leases>,
     pub(crate) members: Vec<Member>,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Leases {
+    /// Whether `held` lists all leases. It does not if the read was refused, or if there are many.
+    pub(crate) complete: bool,
+    pub(crate) held: Vec<Lease>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Lease {
+    /// The key as JSON, truncated if it is long.
+    pub(crate) key: String,
+    pub(crate) holder: PeerId,
+    /// The fencing token.
+    pub(crate) token: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -331,6 +354,13 @@ fn groups(answers: &Answers<'_>) -> Vec<Group> {
         let before = before.filter(|it| it.group == id);
         let before = before.map(|it| it.committed.0).max().unwrap_or(0);
         let committed = members.iter().map(|(_, it)| it.committed.0).max()?;
+        let is_healthy = |voter: &&PeerId| {
+            let report = members.iter().find(|(peer, _)| peer == *voter);
+            report.is_some_and(|(_, it)| {
+                it.unavailable.is_none() && it.generation == latest.generation
+            })
+        };
+        let healthy = latest.voters.iter().filter(is_healthy).count();
         let members = members.iter().map(|(peer, it)| Member {
             peer: *peer,
             role: role(it.role),
@@ -351,6 +381,9 @@ fn groups(answers: &Answers<'_>) -> Vec<Group> {
             committed,
             voters: latest.voters.to_vec(),
             missing: latest.missing.as_ref().map(|missing| missing.to_vec()),
+            collection: latest.collection,
+            tolerates: healthy.saturating_sub(latest.voters.len() / 2 + 1),
+            leases: None,
             members: members.collect(),
         })
     };

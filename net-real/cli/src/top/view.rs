@@ -308,6 +308,9 @@ mod tests {
             committed: 9,
             voters: Vec::new(),
             missing: None,
+            collection: None,
+            tolerates: 0,
+            leases: None,
             members: vec![Member {
                 stranded: false,
                 conflict: None,

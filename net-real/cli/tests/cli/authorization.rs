@@ -8,10 +8,10 @@ use smalti::{Network, NetworkBuilder, PeerId, SecretKey};
 
 use crate::command::{LISTEN, Scratch, bounded, smalti};
 
-const NETWORK: &str = "authorization";
-const OPERATOR: &str = "the key of the operator, which is long enough";
+pub(crate) const NETWORK: &str = "authorization";
+pub(crate) const OPERATOR: &str = "the key of the operator, which is long enough";
 
-fn node() -> NetworkBuilder {
+pub(crate) fn node() -> NetworkBuilder {
     let builder = Network::builder(NETWORK).no_auto_bootstrap();
     builder.with_addresses([LISTEN[1].parse().unwrap()])
 }
@@ -20,11 +20,11 @@ fn issuer() -> SigningKey {
     SigningKey::ed_dsa(SecretKey::from("issuer"))
 }
 
-fn staff() -> Jwt {
+pub(crate) fn staff() -> Jwt {
     Jwt::with_key(issuer().verifying_key()).allow_audience("shop")
 }
 
-fn ticket(holder: PeerId) -> Ticket {
+pub(crate) fn ticket(holder: PeerId) -> Ticket {
     JwtTicketBuilder::new(issuer())
         .audience("shop")
         .build(&holder)

@@ -4,6 +4,7 @@
 mod authorization;
 mod command;
 mod dashboard;
+mod data;
 mod flood;
 mod secrets;
 #[path = "../../../../examples/tests/terminal/mod.rs"]

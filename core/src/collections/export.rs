@@ -1,0 +1,102 @@
+//! Makes the collections of a node available to remote readers.
+
+use std::sync::{Arc, Weak};
+
+use serde::{Deserialize, Serialize};
+use smalti_base::id::GroupId;
+use smalti_collections::{Collection, Exporter, Types};
+
+use super::changes::Follower;
+use super::member::Shared;
+use super::view::Seen;
+use super::{Cell, Map, Once, PriorityQueue, Set};
+use crate::groups::{GroupStatus, Groups};
+use crate::task::watched::Watched;
+
+/// The name of the value type that identifies a map as leases.
+const LEASE_TYPE: &str = "smalti::Lease";
+
+/// The kind of a collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum CollectionKind {
+    /// A [`Map`].
+    Map,
+    /// A [`Set`].
+    Set,
+    /// A [`Vec`](super::Vec).
+    Vec,
+    /// A [`PriorityQueue`].
+    PriorityQueue,
+    /// A [`Cell`].
+    Cell,
+    /// A [`Once`].
+    Once,
+    /// The map of [`Leases`](crate::leases::Leases).
+    Leases,
+}
+
+impl CollectionKind {
+    fn of(kind: &str, types: &Types) -> Option<Self> {
+        let map = match types.values().schema.name() {
+            Some(LEASE_TYPE) => Self::Leases,
+            _ => Self::Map,
+        };
+        let kinds = [
+            (Map::<u8, u8>::KIND, map),
+            (Set::<u8>::KIND, Self::Set),
+            (super::Vec::<u8>::KIND, Self::Vec),
+            (PriorityQueue::<u8, u8, u8>::KIND, Self::PriorityQueue),
+            (Cell::<u8>::KIND, Self::Cell),
+            (Once::<u8>::KIND, Self::Once),
+        ];
+        kinds.into_iter().find(|it| it.0 == kind).map(|it| it.1)
+    }
+}
+
+/// A collection of this node. It does not keep the collection open.
+pub(crate) struct Export {
+    pub(crate) kind: CollectionKind,
+    pub(crate) status: Arc<Watched<GroupStatus>>,
+    types: Arc<Types>,
+    shared: Weak<Shared>,
+}
+
+impl Export {
+    /// Registers a collection that has joined `group`.
+    pub(super) fn register(
+        groups: &Groups,
+        (group, status): (GroupId, &Arc<Watched<GroupStatus>>),
+        (kind, types): (&str, &Arc<Types>),
+        shared: &Arc<Shared>,
+    ) {
+        let export = CollectionKind::of(kind, types).map(|kind| Self {
+            kind,
+            status: status.clone(),
+            types: types.clone(),
+            shared: Arc::downgrade(shared),
+        });
+        if let Some(export) = export {
+            groups.attach(group, Arc::new(export));
+        }
+    }
+
+    /// Returns the collection whose group is `group`, if this node has opened it.
+    pub(crate) fn find(groups: &Groups, group: GroupId) -> Option<Arc<Self>> {
+        groups.attachment(group)?.downcast().ok()
+    }
+
+    pub(crate) fn exporter(&self) -> Exporter {
+        Exporter::new(&self.types)
+    }
+
+    /// Returns the current contents and a follower of all later changes, or `None` if the
+    /// collection is closed.
+    pub(crate) fn follow(&self) -> Option<(Seen, Follower)> {
+        let shared = self.shared.upgrade()?;
+        let seen = shared.snapshot.view();
+        let follower = Follower::new(shared, self.status.clone(), seen.version);
+        Some((seen, follower))
+    }
+}

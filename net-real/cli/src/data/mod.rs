@@ -1,0 +1,89 @@
+//! `smalti get`, `watch` and `tap`, which print application data as JSON lines.
+
+mod collection;
+pub(crate) mod source;
+mod tap;
+
+use std::io::ErrorKind;
+
+use clap::Args;
+
+pub(crate) use self::collection::{get, watch};
+pub(crate) use self::tap::tap;
+use crate::args::ObserverArguments;
+use crate::group::{CredentialArguments, TicketArguments};
+use crate::{Failure, print};
+
+#[derive(Debug, Args)]
+pub(crate) struct CollectionArguments {
+    /// The collection: its name, or a prefix of its group id
+    #[arg(value_name = "COLLECTION")]
+    name: String,
+
+    /// Print only the entry with this key, given as JSON or as a plain string
+    #[arg(value_name = "KEY")]
+    key: Option<String>,
+
+    /// Read from a member that has no leader or has not caught up
+    #[arg(long, env = "SMALTI_ALLOW_STALE")]
+    allow_stale: bool,
+
+    #[command(flatten)]
+    pub(crate) observer: ObserverArguments,
+
+    #[command(flatten)]
+    credentials: CredentialArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TapArguments {
+    /// The stream: its name, or a prefix of its id
+    #[arg(value_name = "STREAM")]
+    stream: String,
+
+    /// Start with the last N messages that each producer has retained
+    #[arg(long, env = "SMALTI_LAST", value_name = "N")]
+    last: Option<u64>,
+
+    /// Exit after N messages
+    #[arg(long, env = "SMALTI_COUNT", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+
+    #[command(flatten)]
+    pub(crate) observer: ObserverArguments,
+
+    #[command(flatten)]
+    tickets: TicketArguments,
+}
+
+/// Builds a JSON object from values that are already JSON, which preserves their field order and
+/// their 128-bit integers.
+#[derive(Default)]
+struct Line(Vec<String>);
+
+impl Line {
+    fn event(name: &str) -> Self {
+        Self::default().with("event", Some(format_args!("\"{name}\"")))
+    }
+
+    /// Adds a field, unless `json` is `None`.
+    fn with(mut self, name: &str, json: Option<impl std::fmt::Display>) -> Self {
+        self.0.extend(json.map(|json| format!("\"{name}\":{json}")));
+        self
+    }
+
+    fn print(self) -> Result<(), Failure> {
+        print(&format!("{{{}}}\n", self.0.join(",")))
+    }
+}
+
+/// Treats a closed pipe as success, as in `smalti get prices | head`. For a command that
+/// `is_endless`, a signal is also a normal end.
+fn finish(result: Result<bool, Failure>, is_endless: bool) -> Result<bool, Failure> {
+    match result {
+        Err(Failure::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(true),
+        Err(Failure::Interrupted) if is_endless => Ok(true),
+        result => result,
+    }
+}

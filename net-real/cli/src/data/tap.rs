@@ -1,0 +1,127 @@
+//! `smalti tap`: consumes a stream of any type.
+
+use std::collections::BTreeMap;
+
+use smalti::streams::{Consumer, ConsumerEvent, Json, Refusal, Start};
+use smalti::{PeerId, StreamId};
+
+use super::{Line, TapArguments, finish};
+use crate::Failure;
+use crate::group::Tickets;
+use crate::observer::{Observer, Stream, observe};
+
+/// Prints the messages of a stream.
+pub(crate) async fn tap(arguments: TapArguments) -> Result<bool, Failure> {
+    let tickets = Tickets::new(arguments.tickets)?;
+    let tapped = observe(arguments.observer, tickets.key.clone(), async |observer| {
+        tickets.present(observer)?;
+        let stream = find(&observer.observe().await.streams, &arguments.stream)?;
+        let streams = observer.network().streams();
+        let mut consumer = streams.consumer::<Json>().with_stream_id(stream);
+        if let Some(validator) = &tickets.validator {
+            consumer = consumer.require_ticket(validator.clone());
+        }
+        let start = arguments.last.map_or(Start::Now, Start::Last);
+        let consumer = consumer.start(start).build();
+        let consumer = consumer.map_err(|error| Failure::Impossible(error.to_string()))?;
+        print_messages(observer, consumer, arguments.count).await
+    });
+    finish(tapped.await, true)
+}
+
+/// Returns the produced stream whose name is `wanted`, or whose id starts with `wanted`.
+fn find(streams: &[Stream], wanted: &str) -> Result<StreamId, Failure> {
+    let produced = || streams.iter().filter(|it| !it.producers.is_empty());
+    // Names are not authenticated, so the id that is derived from the name takes precedence.
+    let mut found = Vec::from_iter(produced().filter(|it| it.id == StreamId::from(wanted)));
+    if found.is_empty() {
+        found.extend(produced().filter(|it| it.name == wanted));
+    }
+    if found.is_empty() && !wanted.is_empty() {
+        found.extend(produced().filter(|it| it.id.to_string().starts_with(wanted)));
+    }
+    Err(Failure::Impossible(match found[..] {
+        [stream] => return Ok(stream.id),
+        [] => format!("no peer produces stream '{wanted}'; `smalti inspect` lists the streams"),
+        _ => {
+            let ids = Vec::from_iter(found.iter().map(|it| it.id.to_string())).join(", ");
+            format!("several streams match '{wanted}': pass the id of one ({ids})")
+        }
+    }))
+}
+
+async fn print_messages(
+    observer: &Observer,
+    mut consumer: Consumer<Json>,
+    mut remaining: Option<u64>,
+) -> Result<bool, Failure> {
+    let (mut events, mut refusals) = (consumer.events(), BTreeMap::new());
+    let line = |event, peer: PeerId| Line::event(event).with("producer", Some(quoted(peer)));
+    // The worker may have subscribed before `events` was created.
+    for peer in consumer.producers() {
+        eprintln!("subscribed to {}", peer.short());
+    }
+    while remaining != Some(0) {
+        smalti::select! {
+            event = events.recv() => match event.transpose() {
+                Ok(None) => break,
+                Ok(Some(ConsumerEvent::Lagged { peer, messages })) => {
+                    line("lagged", peer).with("missed", Some(messages)).print()?;
+                }
+                Ok(Some(ConsumerEvent::Subscribed { peer })) => {
+                    refusals.remove(&peer);
+                    eprintln!("subscribed to {}", peer.short());
+                }
+                Ok(Some(ConsumerEvent::Unsubscribed { peer, .. })) => {
+                    eprintln!("warning: lost producer {}", peer.short());
+                }
+                Ok(Some(ConsumerEvent::Waiting { peer, max })) => {
+                    eprintln!("warning: waiting for {}, which has {max} consumers", peer.short());
+                }
+                Ok(Some(ConsumerEvent::Refused { peer, refusal })) => {
+                    if refusals.get(&peer) != Some(&refusal) {
+                        eprintln!("warning: refused by {}: {refusal}", peer.short());
+                    }
+                    refusals.insert(peer, refusal);
+                    check_admitted(observer, consumer.stream_id(), &mut refusals)?;
+                }
+                Ok(Some(ConsumerEvent::HistoryLost { peer })) => line("lagged", peer).print()?,
+                Ok(Some(_)) => {}
+                Err(_) => Line::event("lagged").print()?,
+            },
+            message = consumer.recv_with_meta() => {
+                let Some((json, meta)) = message else { break };
+                let message = line("message", meta.producer).with("sequence", Some(meta.sequence));
+                message.with("value", Some(json)).print()?;
+                remaining = remaining.map(|it| it - 1);
+            },
+        }
+    }
+    Ok(true)
+}
+
+fn quoted(peer: PeerId) -> String {
+    format!("\"{peer}\"")
+}
+
+/// Fails if every producer of `stream` has rejected this node, and forgets departed producers.
+fn check_admitted(
+    observer: &Observer,
+    stream: StreamId,
+    refusals: &mut BTreeMap<PeerId, Refusal>,
+) -> Result<(), Failure> {
+    let catalog = observer.network().discovery().catalog();
+    refusals.retain(|peer, _| catalog.get(peer).is_some());
+    let producers = catalog
+        .peers()
+        .filter(|it| it.streams().contains_key(&stream));
+    let producers = Vec::from_iter(producers.map(|it| refusals.get(it.id())));
+    if !producers.is_empty() && producers.iter().all(|it| *it == Some(&Refusal::Rejected)) {
+        return Err(Failure::Impossible(
+            "every producer has rejected this node; if the stream requires a ticket, pass a valid \
+             one with --ticket-file, and the key of its holder with --operator-key-file"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
