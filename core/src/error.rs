@@ -9,11 +9,13 @@ use crate::collections::{OpenError, WriteError};
 use crate::functions::{CallError, DispatchError, HandlerError, Refusal as CallRefusal};
 use crate::groups::{
     BackupError, CommandError, DeleteError, JoinError, LeaveError, OperationError,
-    OperationRefused, QueryError, Stopped,
+    OperationRefused, QueryError, Stopped, TransferError,
 };
 use crate::leases::LeaseError;
 use crate::network::LinkError;
-use crate::streams::{ConsumerError, NotSynced, ProducerError, SendError, TrySendError};
+use crate::streams::{
+    ConsumerError, EventsLagged, NotSynced, ProducerError, SendError, TrySendError,
+};
 use crate::{discovery, network};
 
 /// An error of any Smalti operation.
@@ -29,7 +31,7 @@ use crate::{discovery, network};
 /// use smalti::collections::MapWriter;
 ///
 /// async fn store(prices: &MapWriter<u32, u64>) -> Result<(), smalti::Error> {
-///     prices.when().online().await;
+///     prices.when().online().await?;
 ///     prices.insert(7, 100).await?;
 ///     Ok(())
 /// }
@@ -193,6 +195,7 @@ classify! {
         | Self::OpenNetworkWithSecret
         | Self::Discovery(_)
         | Self::BootstrapWithoutId(_)
+        | Self::Consensus(_)
         | Self::Bonds(_) => InvalidInput,
     }
 
@@ -213,7 +216,9 @@ classify! {
     }
 
     type discovery::Error {
-        Self::Refused(discovery::RequestError::SyncFailed { .. }) => Unavailable,
+        Self::Refused(discovery::RequestError::SyncFailed { .. }) | Self::NoAddress(_) => {
+            Unavailable
+        },
         Self::Refused(discovery::RequestError::SyncBusy(_)) => Busy,
         Self::Refused(discovery::RequestError::Left) | Self::ShuttingDown => Stopped,
         Self::Refused(_) | Self::Entry(_) => InvalidInput,
@@ -244,7 +249,7 @@ classify! {
     }
 
     type SendError {
-        Self::Closed => Stopped,
+        Self::Closed(_) => Stopped,
         Self::Unreadable { .. } => Incompatible,
         Self::Encode(_) | Self::TooLarge { .. } => InvalidInput,
     }
@@ -252,7 +257,7 @@ classify! {
     for<D> type TrySendError<D> {
         Self::Offline(_) => Unavailable,
         Self::Full(_) => Busy,
-        Self::Closed(_) => Stopped,
+        Self::Closed(..) => Stopped,
         Self::Unreadable { .. } => Incompatible,
         Self::Encode { .. } | Self::TooLarge { .. } => InvalidInput,
     }
@@ -309,7 +314,7 @@ classify! {
         Self::Unreadable { .. } | Self::Refused(_) | Self::Undecodable(_) => Incompatible,
         Self::Busy(_) => Busy,
         Self::ReadOnly(_) => PermissionDenied,
-        Self::Conflict { .. } => FailedPrecondition,
+        Self::Conflict { .. } | Self::NotLeader(_) => FailedPrecondition,
         Self::TimedOut(_) => TimedOut,
         Self::Stopped { .. } => Stopped,
         Self::Unknown | Self::Discarded { .. } => Unavailable,
@@ -323,6 +328,16 @@ classify! {
         Self::TimedOut => TimedOut,
         Self::Stopped(_) => Stopped,
     }
+
+    type TransferError {
+        Self::Unavailable(_) | Self::NoCandidate => Unavailable,
+        Self::Busy => Busy,
+        Self::TimedOut => TimedOut,
+        Self::Stopped => Stopped,
+        _ => FailedPrecondition,
+    } applied if |error| matches!(error, Self::TimedOut | Self::OtherElected(_) | Self::Stopped);
+
+    type EventsLagged { _ => LimitExceeded, }
 
     type LeaveError {
         Self::LastCopy => FailedPrecondition,
@@ -354,6 +369,7 @@ classify! {
         | Self::HasQuorum
         | Self::NoConflict
         | Self::NotInConflict
+        | Self::NotACollection
         | Self::NotPoisoned
         | Self::NotWaiting => FailedPrecondition,
         Self::Exists => AlreadyExists,

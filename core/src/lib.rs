@@ -57,8 +57,8 @@ pub use smalti_messaging::streams::Criteria;
 pub use self::admin::metrics as monitoring;
 pub use self::buggify::buggify;
 pub use self::collections::declare::{
-    CollectionDef, ConsumerOf, ProducerOf, ReaderDef, ReaderDef as CollectionReader, ReaderOf,
-    StreamConsumer, StreamDef, StreamProducer, WriterDef, WriterDef as CollectionWriter, WriterOf,
+    CollectionDef, CollectionReader, CollectionWriter, ConsumerOf, ProducerOf, ReaderOf,
+    StreamConsumer, StreamDef, StreamProducer, WriterOf,
 };
 pub use self::error::{Error, ErrorKind};
 pub use self::groups::{Consistency, Group};

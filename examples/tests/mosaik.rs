@@ -27,7 +27,11 @@ async fn streams() -> Done {
     let mut c1 = n1.streams().consume::<Data1>();
     let mut c2 = n2.streams().consume::<Data1>();
 
-    p0.when().subscribed().minimum_of(2).await;
+    p0.when()
+        .subscribed()
+        .minimum_of(2)
+        .await
+        .expect("still running");
 
     p0.send(Data1(42)).await?;
 

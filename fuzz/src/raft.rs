@@ -58,19 +58,17 @@ fn setup(script: &mut Script<'_>) -> Setup {
     let nodes = 1 + script.below(NODES_MAX);
     let (flags, probed) = (script.byte(), script.byte());
     let max_voters = 1 + u32::from(script.byte() % 5);
-    let config = Config {
-        storage: if flags & 1 == 0 {
+    let config = Config::default()
+        .with_storage(if flags & 1 == 0 {
             StorageClass::Volatile
         } else {
             StorageClass::Durable
-        },
-        max_voters,
-        snapshot_interval: 1 + script.below(16) as u64,
-        log_window: script.below(8) as u64,
-        sessions_max: [4_096, 1, 2, 5][usize::from(flags >> 2 & 3)],
-        session_bytes_max: [1 << 20, 0, 40, 80][usize::from(flags >> 4 & 3)],
-        ..Config::default()
-    };
+        })
+        .with_max_voters(max_voters)
+        .with_snapshot_interval(1 + script.below(16) as u64)
+        .with_log_window(script.below(8) as u64)
+        .with_sessions_max([4_096, 1, 2, 5][usize::from(flags >> 2 & 3)])
+        .with_session_bytes_max([1 << 20, 0, 40, 80][usize::from(flags >> 4 & 3)]);
     config.validate().expect("it is made of what makes sense");
     let preferences = script.byte();
     let preference = |node: usize| match preferences >> node & 1 {

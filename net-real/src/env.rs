@@ -86,6 +86,12 @@ pub struct EnvError {
     reason: String,
 }
 
+impl From<EnvError> for crate::Error {
+    fn from(error: EnvError) -> Self {
+        Self::new(crate::ErrorKind::InvalidInput, error)
+    }
+}
+
 impl EnvError {
     fn new(variable: &str, reason: impl Display) -> Self {
         Self {

@@ -76,9 +76,17 @@ pub use smalti_core::{
     Error, ErrorKind, FunctionId, Group, GroupId, GroupKey, Network, NetworkBuilder, NetworkId,
     PeerId, Producer, ProducerOf, ReaderOf, SecretKey, StoreId, StreamConsumer, StreamId,
     StreamProducer, Tag, UniqueId, WriterOf, buggify, collection, collections, declare, discovery,
-    function, functions, groups, id, leases, monitoring, network, primitives, select, stream,
-    streams, tag, unique_id,
+    function, functions, groups, leases, monitoring, network, primitives, select, stream, streams,
+    tag, unique_id,
 };
+
+/// An alias of [`unique_id!`].
+#[macro_export]
+macro_rules! id {
+    ($name:expr) => {
+        $crate::unique_id!($name)
+    };
+}
 
 /// The traits, macros and types that most applications need.
 ///
@@ -98,7 +106,9 @@ pub mod prelude {
     #[doc(no_inline)]
     pub use crate::declare::FunctionDef;
     #[doc(no_inline)]
-    pub use crate::groups::StateMachine;
+    pub use crate::env::FromEnv;
+    #[doc(no_inline)]
+    pub use crate::groups::{StateMachine, Stopped};
     #[doc(no_inline)]
     pub use crate::{
         CollectionReader, CollectionWriter, Consistency, Consumer, Datum, Group, GroupKey, Network,

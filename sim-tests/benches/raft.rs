@@ -163,12 +163,10 @@ fn commits(in_flight: u64, seconds: f64) {
 }
 
 fn memory(in_flight: u64, commands: u64) {
-    let config = Config {
-        snapshot_interval: u64::MAX,
-        log_window: u64::MAX,
-        snapshot_bytes: u64::MAX,
-        ..Config::default()
-    };
+    let config = Config::default()
+        .with_snapshot_interval(u64::MAX)
+        .with_log_window(u64::MAX)
+        .with_snapshot_bytes(u64::MAX);
     let mut group = Group::new(&config);
     let leader = group.leader().expect("there is one");
     let before = resident();

@@ -44,15 +44,19 @@ pub trait Collection: Clone + Default + Send + Sync + Sized + 'static {
     type Change: Clone + Send + Sync + 'static;
 
     /// The element types.
+    #[doc(hidden)]
     fn types() -> Types;
 
     /// No contents yet, which know the element types.
+    #[doc(hidden)]
     fn empty() -> Box<dyn Contents>;
 
     /// The collection that has these contents. They must have come from [`empty`](Self::empty).
+    #[doc(hidden)]
     fn of(contents: Arc<dyn Contents>) -> Self;
 
     /// A change of such contents as what it is.
+    #[doc(hidden)]
     fn change(change: AnyChange) -> Self::Change;
 }
 

@@ -32,7 +32,7 @@ fn builder<D: CollectionDef + ?Sized>(network: &Network) -> CollectionBuilder<'_
 }
 
 /// A declared collection that can be read.
-pub trait ReaderDef: CollectionDef {
+pub trait CollectionReader: CollectionDef {
     /// Opens the collection to read it. Its members find each other in the background.
     ///
     /// # Errors
@@ -53,7 +53,7 @@ pub trait ReaderDef: CollectionDef {
 }
 
 /// A declared collection that can be read and written.
-pub trait WriterDef: CollectionDef {
+pub trait CollectionWriter: CollectionDef {
     /// Opens the collection to read and write it. Its members find each other in the background.
     ///
     /// # Errors
@@ -141,7 +141,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 /// # Examples
 /// ```
 /// use smalti_core::collections::{self, OpenError};
-/// use smalti_core::declare::{ReaderDef, ReaderOf, WriterDef, WriterOf};
+/// use smalti_core::declare::{CollectionReader, ReaderOf, CollectionWriter, WriterOf};
 /// use smalti_core::{GroupKey, Network, collection};
 ///
 /// collection! {
@@ -168,16 +168,16 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 macro_rules! collection {
     ($(#[$meta:meta])* $visibility:vis reader $name:ident = $collection:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
         $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id; $([$($word)+ $(: $value)?])*);
-        impl $crate::declare::ReaderDef for $name {}
+        impl $crate::declare::CollectionReader for $name {}
     };
     ($(#[$meta:meta])* $visibility:vis writer $name:ident = $collection:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
         $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id; $([$($word)+ $(: $value)?])*);
-        impl $crate::declare::WriterDef for $name {}
+        impl $crate::declare::CollectionWriter for $name {}
     };
     ($(#[$meta:meta])* $visibility:vis $name:ident = $collection:ty, $id:expr $(, $($word:ident)+ $(: $value:expr)?)* $(,)? $(;)?) => {
         $crate::collection!(@define [$(#[$meta])* $visibility] $name = $collection, $id; $([$($word)+ $(: $value)?])*);
-        impl $crate::declare::ReaderDef for $name {}
-        impl $crate::declare::WriterDef for $name {}
+        impl $crate::declare::CollectionReader for $name {}
+        impl $crate::declare::CollectionWriter for $name {}
     };
     (@define [$(#[$meta:meta])* $visibility:vis] $name:ident = $collection:ty, $id:expr; $([$($option:tt)+])*) => {
         $(#[$meta])*

@@ -256,7 +256,7 @@ impl<C: Collection> Writer<C> {
     /// # use smalti_core as smalti;
     /// use smalti::collections::{Map, Writer};
     /// use smalti::groups::OperationRefused;
-    /// use smalti::id::PeerId;
+    /// use smalti::primitives::PeerId;
     ///
     /// fn force(prices: &Writer<Map<u64, u64>>, lost: &[PeerId]) -> Result<(), OperationRefused> {
     ///     match prices.missing_writers() {

@@ -91,10 +91,7 @@ pub(crate) use view::Seen;
 pub use view::View;
 pub use when::{Updated, When};
 
-pub use self::declare::{
-    CollectionDef, ReaderDef, ReaderDef as CollectionReader, WriterDef,
-    WriterDef as CollectionWriter,
-};
+pub use self::declare::{CollectionDef, CollectionReader, CollectionWriter};
 pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, Results, Set, Ticket, Vec};
 pub use crate::admin::reads::{JsonChange, JsonEvent, JsonReader};
 pub use crate::groups::{Condition, Executed, LeaveError};

@@ -197,7 +197,7 @@ impl Discovery {
     /// # Examples
     /// ```
     /// # use smalti_core as smalti;
-    /// use smalti::id::Tag;
+    /// use smalti::primitives::Tag;
     ///
     /// fn promote(network: &smalti::Network) -> Result<(), smalti::discovery::Error> {
     ///     let primary = Tag::from("primary");

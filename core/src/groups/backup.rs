@@ -145,6 +145,7 @@ impl fmt::Debug for Backup {
 
 /// Bytes that hold no backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum NotABackup {
     /// They are something else.
     #[error("it is no backup, or one of a later version of Smalti")]

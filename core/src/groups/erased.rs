@@ -331,11 +331,7 @@ mod tests {
 
     /// Applies the command that has this encoding.
     fn apply(machine: &mut Erased, command: &[u8]) -> Bytes {
-        let context = ApplyContext {
-            index: Index(1),
-            term: Term(1),
-            ..ApplyContext::default()
-        };
+        let context = ApplyContext::new(Index(1), Term(1));
         let command = introduced(machine.writer(), command);
         machine.apply(context, &command)
     }
@@ -397,11 +393,7 @@ mod tests {
     fn a_state_that_is_digested_after_another_has_taken_its_place_is_not_compared() {
         let mut machine = Erased::new(Compared::default());
         let initial = machine.freeze().chunks(1).unwrap();
-        let context = ApplyContext {
-            index: Index(1),
-            term: Term(1),
-            ..ApplyContext::default()
-        };
+        let context = ApplyContext::new(Index(1), Term(1));
         machine.apply(context, &[7]);
         let former = machine.freeze();
         assert!(former.chunks(1).is_some());
@@ -458,11 +450,7 @@ mod tests {
         machine: &mut Erased,
         commands: &[&[u8]],
     ) -> Vec<Answer<T>> {
-        let context = ApplyContext {
-            index: Index(1),
-            term: Term(1),
-            ..ApplyContext::default()
-        };
+        let context = ApplyContext::new(Index(1), Term(1));
         let commands = commands.iter();
         let commands: Vec<_> = commands
             .map(|command| introduced(machine.writer(), command))
@@ -617,11 +605,7 @@ mod tests {
         let mut machine = Erased::new(Fragile::default()).skipping([ENTRY].into());
         let answer = apply(&mut machine, &wire::encode(&13_u32).unwrap());
         assert_eq!(wire::decode(&answer), Ok(Answer::<u32>::Undecodable));
-        let context = ApplyContext {
-            index: Index(2),
-            term: Term(1),
-            ..ApplyContext::default()
-        };
+        let context = ApplyContext::new(Index(2), Term(1));
         let command = introduced(machine.writer(), &wire::encode(&1_u32).unwrap());
         let answer = machine.apply(context, &command);
         assert_eq!(wire::decode(&answer), Ok(Answer::Output(1_u32)));

@@ -32,6 +32,7 @@ use crate::task::watched::Watched;
 /// keeps nothing on disk, and otherwise goes away as for a restart. [`leave`](Self::leave) leaves
 /// permanently. In each case, the group can be [joined](super::GroupBuilder::join) again
 /// immediately. A [`Pending`] result counts as a handle.
+#[doc(alias("raft", "consensus"))]
 pub struct Group<M: StateMachine = NoOp> {
     membership: Arc<Membership>,
     /// The worker runs a machine of exactly this type: the handle must not pass for one of a

@@ -38,6 +38,7 @@ use crate::watch;
 /// There is no store to be written for it: what has to be on disk before what is part of consensus,
 /// so the node keeps the log itself, in either kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Storage {
     /// In memory: a node that starts again is another member, and a group whose nodes all stop is
     /// gone. Default.

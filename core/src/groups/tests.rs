@@ -390,10 +390,7 @@ fn leave_refuses_to_delete_the_last_durable_copy() {
 fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
     let runtime = Arc::new(Alone::default());
     let network = runtime.node();
-    let config = Config {
-        snapshot_interval: 4,
-        ..config
-    };
+    let config = config.with_snapshot_interval(4);
     let join = || {
         let sum = Sum::default();
         let shown = sum.shown.clone();
@@ -444,8 +441,7 @@ fn deliberate_bugs_are_noticed() {
             restarted_member_is_online_with_all_that_was_acknowledged,
         ),
     ];
-    assert_noticed(&noticed_by, |mutant| Config {
-        mutant: Some(mutant),
-        ..Config::default()
+    assert_noticed(&noticed_by, |mutant| {
+        Config::default().with_mutant(Some(mutant))
     });
 }

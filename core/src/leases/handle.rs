@@ -27,6 +27,7 @@ const TIME_TO_LIVE_MIN: Duration = Duration::from_millis(100);
 ///
 /// A clone is the same. When the last clone is dropped, and the last lease is released, the node leaves the map.
 /// The leases can then be opened again immediately, which waits until the node has left.
+#[doc(alias("lock", "mutex", "election"))]
 pub struct Leases<K: Key, V: Value = ()>(
     Arc<Shared<K, V>>,
     /// Held only by the application's handles, whereas background tasks also hold the map.
@@ -326,6 +327,7 @@ async fn expire<K: Key, V: Value>(map: MapWriter<K, Slot<V>>, clock: Clock) {
                 MapChange::Inserted(key, slot) => expiry.see(now, key, slot),
                 MapChange::Removed(key) => expiry.forget(&key),
                 MapChange::Cleared => expiry.retain(|_| false),
+                _ => unreachable!("a new kind of change must update the expiry times"),
             },
             Some(Err(lagged)) => {
                 expiry.retain(|key| lagged.view.contains_key(key));

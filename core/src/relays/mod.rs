@@ -66,6 +66,7 @@ pub(crate) struct Told {
 /// Which relays a node uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum RelayMode {
     /// All nodes that relay.
     #[default]

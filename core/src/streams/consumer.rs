@@ -52,6 +52,7 @@ const TOGETHER_MAX: usize = 16_384;
 /// The subscription belongs to the consumer, so dropping the future of [`recv`](Self::recv) or of a
 /// [condition](Self::when) neither ends the subscription nor loses a message. After the consumer is
 /// dropped, a new consumer can subscribe immediately.
+#[doc(alias("subscribe", "subscriber"))]
 pub struct Consumer<D> {
     stream: StreamId,
     pub(super) inbox: Arc<Inbox>,

@@ -60,6 +60,7 @@ const TOGETHER: usize = 256;
 /// If the future of `SinkExt::send` is dropped before it completes, the message is dropped and has
 /// not been sent. If the future of `SinkExt::close` is dropped after its first poll, the handle is
 /// closed and the queued messages are still delivered.
+#[doc(alias("publish", "publisher"))]
 pub struct Producer<D> {
     core: Arc<Core>,
     /// Keeps the producer from ending; `None` once this handle is closed.

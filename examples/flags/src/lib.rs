@@ -22,7 +22,7 @@ use axum::{Json, Router};
 use futures_util::{Stream, StreamExt};
 use serde::{Deserialize, Serialize};
 use smalti::collections::{Map, MapChange, MapWriter, OpenError, View};
-use smalti::{Network, collection, declare::WriterDef};
+use smalti::{CollectionWriter, Network, collection};
 
 collection! {
     /// All flags, by name.
@@ -131,7 +131,7 @@ async fn changes(
             Ok(MapChange::Inserted(name, _)) => Event::default().event("set").data(name),
             Ok(MapChange::Removed(name)) => Event::default().event("removed").data(name),
             // A page that is told this reads all flags again.
-            Ok(MapChange::Cleared) | Err(_) => Event::default().event("all").data("-"),
+            _ => Event::default().event("all").data("-"),
         })
     }))
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use clap::Parser;
 use futures_util::SinkExt;
 use smalti::collections::Map;
-use smalti::declare::{StreamConsumer, StreamProducer, WriterDef};
+use smalti::declare::{CollectionWriter, StreamConsumer, StreamProducer};
 use smalti::discovery::BootstrapPeer;
 use smalti::tickets::tdx::{
     Measurement, Measurements, SoftwarePlatform, Tdx, TdxNode, use_platform,

@@ -66,14 +66,12 @@ async fn member(
     scratch: &Scratch,
     number: usize,
 ) -> (Network, Group<Counter>) {
-    let config = ConsensusConfig {
-        // All of it comes from the log.
-        log_window: 2 * COMMANDS,
-        snapshot_interval: 4 * COMMANDS,
-        snapshot_bytes: 4 << 30,
-        max_voters: NODES as u32,
-        ..ConsensusConfig::default()
-    };
+    // All of it comes from the log.
+    let config = ConsensusConfig::default()
+        .with_log_window(2 * COMMANDS)
+        .with_snapshot_interval(4 * COMMANDS)
+        .with_snapshot_bytes(4 << 30)
+        .with_max_voters(NODES as u32);
     let network = node(bootstrap, Some(scratch.0.join(number.to_string()))).await;
     let group = network
         .groups()

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use smalti::discovery::Config;
-use smalti::time::Duration;
-use smalti::{Network, NetworkBuilder, QuicRuntime, standalone};
+use smalti::primitives::Duration;
+use smalti::{Network, NetworkBuilder, backend::QuicRuntime, standalone};
 
 use crate::args::{CommonArguments, NodeArguments};
 use crate::{Failure, print};

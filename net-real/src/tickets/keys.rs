@@ -114,6 +114,12 @@ pub enum KeyError {
     Malformed(String),
 }
 
+impl From<KeyError> for crate::Error {
+    fn from(error: KeyError) -> Self {
+        Self::new(crate::ErrorKind::InvalidInput, error)
+    }
+}
+
 fn pem(label: &str, der: &[u8]) -> String {
     let text = STANDARD.encode(der);
     let lines = text.as_bytes().chunks(64).map(String::from_utf8_lossy);

@@ -61,6 +61,7 @@ const PING_BUFFER_LEN: usize = 1_024;
 ///
 /// The defaults suit nodes on one machine, in one data centre or across a continent. Each says why.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Tuning {
     /// A dial, over all addresses of the peer, and an accepted handshake end after this long. Default 5 s:
     /// three losses of the first packet in a row fit into it.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use smalti::collections::{CollectionConfig, Map, OpenError, Set};
-use smalti::declare::{CollectionDef, ReaderDef, ReaderOf, WriterDef, WriterOf};
+use smalti::declare::{CollectionDef, CollectionReader, CollectionWriter, ReaderOf, WriterOf};
 use smalti::discovery::Config;
 use smalti::groups::{ConsensusConfig, GroupKey, Storage};
 use smalti::{Network, NetworkBuilder, StoreId, collection, unique_id};
@@ -17,13 +17,13 @@ async fn bounded<T>(future: impl Future<Output = T>) -> T {
 
 /// Short times, so that tests need not wait.
 fn quick() -> CollectionConfig {
-    CollectionConfig::default().with_consensus_config(ConsensusConfig {
-        heartbeat_interval: Duration::from_millis(50),
-        heartbeat_jitter: Duration::from_millis(20),
-        election_timeout: Duration::from_millis(400),
-        election_timeout_jitter: Duration::from_millis(200),
-        ..ConsensusConfig::default()
-    })
+    CollectionConfig::default().with_consensus_config(
+        ConsensusConfig::default()
+            .with_heartbeat_interval(Duration::from_millis(50))
+            .with_heartbeat_jitter(Duration::from_millis(20))
+            .with_election_timeout(Duration::from_millis(400))
+            .with_election_timeout_jitter(Duration::from_millis(200)),
+    )
 }
 
 fn builder(bootstrap: Option<&Network>) -> NetworkBuilder {
@@ -50,8 +50,8 @@ impl CollectionDef for Prices {
     }
 }
 
-impl ReaderDef for Prices {}
-impl WriterDef for Prices {}
+impl CollectionReader for Prices {}
+impl CollectionWriter for Prices {}
 
 collection! {
     /// Who was there.

@@ -512,10 +512,7 @@ impl Member {
     async fn join(name: &str, bootstrap: Option<PeerAddr>, write_key: Option<WriteKey>) -> Self {
         // One of two members dials, not both: a bond that is made anew on the better of two links would look like
         // one that was disturbed.
-        let bonds = BondsConfig {
-            second_dial_delay: Duration::from_secs(3_600),
-            ..BondsConfig::default()
-        };
+        let bonds = BondsConfig::default().with_second_dial_delay(Duration::from_secs(3_600));
         let config = Config::builder().with_bootstrap(Vec::from_iter(bootstrap));
         let network = NetworkBuilder::new("the network")
             .with_addresses(loopback())

@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 /// Which packets a router lets in, and which port it gives those that go out. Names as in RFC 3489, section 5; what a "cone" is, is a mapping that does not depend on the destination (RFC 4787,
 /// section 4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Nat {
     /// One port for all destinations; lets everybody in.
     FullCone,

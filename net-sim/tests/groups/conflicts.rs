@@ -304,10 +304,9 @@ fn state_is_not_replaced_if_the_backup_fails() {
 #[cfg(feature = "testing")]
 #[test]
 fn a_backup_that_is_not_awaited_is_detected() {
-    assert!(!keeps_its_state_if_the_backup_fails(ConsensusConfig {
-        mutant: Some(smalti_base::Mutant::BackupNotAwaited),
-        ..ConsensusConfig::default()
-    }));
+    assert!(!keeps_its_state_if_the_backup_fails(
+        ConsensusConfig::default().with_mutant(Some(smalti_base::Mutant::BackupNotAwaited))
+    ));
 }
 
 /// The nodes "a" and "b" store the `late` keys after they have lost contact with "c", and fail. An

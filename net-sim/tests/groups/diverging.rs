@@ -74,10 +74,7 @@ struct Told {
 }
 
 async fn work(network: Network, host: usize, too_much: u64, told: Rc<RefCell<Told>>) -> AppResult {
-    let config = ConsensusConfig {
-        snapshot_interval: 8,
-        ..ConsensusConfig::default()
-    };
+    let config = ConsensusConfig::default().with_snapshot_interval(8);
     let group = network.groups().with_key(GroupKey::from_bytes([3; 32]));
     let count = Count { count: 0, too_much };
     let group = group

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::SinkExt;
 use smalti_core::collections::{self, Cell, Once, OpenError, PriorityQueue};
 use smalti_core::declare::{
-    CollectionDef, FunctionDef, StreamConsumer, StreamDef, StreamProducer, WriterDef,
+    CollectionDef, CollectionWriter, FunctionDef, StreamConsumer, StreamDef, StreamProducer,
 };
 use smalti_core::groups::WriteKey;
 use smalti_core::streams::Backoff;

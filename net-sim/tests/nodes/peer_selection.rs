@@ -8,7 +8,7 @@ use smalti_core::declare::FunctionDef;
 use smalti_core::discovery::{Error, PeerEntry, PeerInfo};
 use smalti_core::functions::{CallError, Refusal};
 use smalti_core::tickets::{Ticket, TicketClass, TicketPredicate};
-use smalti_core::{Network, NetworkBuilder, function, id};
+use smalti_core::{Network, NetworkBuilder, function};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{Simulation, sleep};
 
@@ -97,7 +97,7 @@ fn predicates_are_evaluated_again_when_the_rtt_changes() {
 
 #[test]
 fn a_ticket_predicate_admits_callers_and_the_handler_counts_their_calls() {
-    const CLASS: TicketClass = id!("password");
+    const CLASS: TicketClass = smalti_base::unique_id!("password");
     let server = async |network: Network| {
         let password = TicketPredicate::new(CLASS, |ticket, _| ticket == b"right");
         let handler = Echo::handler(&network).require_ticket(password);

@@ -76,11 +76,9 @@ impl Draw {
             let first = 1 + below(&mut rng, writers as u64) as usize;
             (first.min(hosts - 1), between(&mut rng, APART.0, APART.1))
         });
-        let mut config = ConsensusConfig {
-            snapshot_interval: [8, 64, 16_384][below(&mut rng, 3) as usize],
-            log_window: [4, 64, 16_384][below(&mut rng, 3) as usize],
-            ..ConsensusConfig::default()
-        };
+        let mut config = ConsensusConfig::default()
+            .with_snapshot_interval([8, 64, 16_384][below(&mut rng, 3) as usize])
+            .with_log_window([4, 64, 16_384][below(&mut rng, 3) as usize]);
         draw_sync(&mut config, &streams);
         let setting = Setting {
             config,

@@ -108,10 +108,7 @@ pub(super) async fn run(
     replica.set_ready(false);
     let mut maps = Vec::new();
     for (group, storage) in setup.groups.iter().enumerate() {
-        let consensus = ConsensusConfig {
-            mutant: setup.mutant,
-            ..ConsensusConfig::default()
-        };
+        let consensus = ConsensusConfig::default().with_mutant(setup.mutant);
         let mut config = CollectionConfig::default()
             .with_consensus_config(consensus)
             .with_storage(*storage);

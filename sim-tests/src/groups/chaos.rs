@@ -106,11 +106,9 @@ pub(crate) fn draw_sync(config: &mut ConsensusConfig, streams: &Streams) {
 
 fn draw_setting(streams: &Streams) -> Setting {
     let rng = &mut streams.stream("group");
-    let mut config = ConsensusConfig {
-        snapshot_interval: [8, 64, 16_384][below(rng, 3) as usize],
-        log_window: [4, 64, 16_384][below(rng, 3) as usize],
-        ..ConsensusConfig::default()
-    };
+    let mut config = ConsensusConfig::default()
+        .with_snapshot_interval([8, 64, 16_384][below(rng, 3) as usize])
+        .with_log_window([4, 64, 16_384][below(rng, 3) as usize]);
     if chance(rng, 500_000) {
         // The same proportions, twice as fast: more happens within a run.
         config.heartbeat_interval /= 2;

@@ -120,10 +120,7 @@ impl Scenario for Rolling {
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let hosts = options.nodes(HOSTS) as usize;
         let rng = &mut Streams::new(seed).stream("versions");
-        let mut config = ConsensusConfig {
-            mutant: options.mutant,
-            ..ConsensusConfig::default()
-        };
+        let mut config = ConsensusConfig::default().with_mutant(options.mutant);
         let findings = Findings::default();
         if chance(rng, 500_000) {
             config.snapshot_interval = 64;

@@ -360,14 +360,6 @@ macro_rules! unique_id {
     };
 }
 
-/// Short for [`unique_id!`](crate::unique_id).
-#[macro_export]
-macro_rules! id {
-    ($name:expr) => {
-        $crate::unique_id!($name)
-    };
-}
-
 /// The [`Tag`](crate::id::Tag) of a name, computed at compile time.
 #[macro_export]
 macro_rules! tag {
@@ -402,7 +394,7 @@ mod tests {
     fn compile_time_and_run_time_names_agree() {
         const STREAM: StreamId = unique_id!("orders");
         const TAG: Tag = tag!("matcher");
-        const EMPTY: UniqueId = id!("");
+        const EMPTY: UniqueId = unique_id!("");
         assert_eq!(STREAM, StreamId::from("orders"));
         assert_eq!(TAG, Tag::from("matcher"));
         assert_eq!(EMPTY, UniqueId::from(""));

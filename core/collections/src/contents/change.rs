@@ -48,6 +48,7 @@ impl AnyChange {
 
 /// A change of a `Map`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum MapChange<K, V> {
     /// The key has this value now.
     Inserted(K, V),
@@ -59,6 +60,7 @@ pub enum MapChange<K, V> {
 
 /// A change of a `Set`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SetChange<T> {
     /// The item is in the set now.
     Inserted(T),
@@ -70,6 +72,7 @@ pub enum SetChange<T> {
 
 /// A change of a `Vec`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum VecChange<T> {
     /// The item is at this place now; those from there on have moved up.
     Inserted(usize, T),
@@ -83,6 +86,7 @@ pub enum VecChange<T> {
 
 /// A change of a `PriorityQueue`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum QueueChange<P, K, V> {
     /// The key has this priority and value now.
     Inserted(P, K, V),

@@ -8,6 +8,7 @@ use smalti_base::time::Duration;
 /// between two heartbeats for their end.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct Config {
     /// Time between two pings on a link. A node that is not heard for 2.5 times as long, or for 2.5 times the longest silence of the last minute or
     /// two, is taken for gone by its groups, which then look for another leader. Default: 250 ms.
@@ -36,6 +37,7 @@ pub struct Config {
     /// The rule that this node breaks.
     #[cfg(feature = "testing")]
     #[serde(skip)]
+    #[doc(hidden)]
     pub mutant: Option<smalti_base::Mutant>,
 }
 

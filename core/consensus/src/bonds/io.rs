@@ -371,6 +371,7 @@ pub struct BondInfo {
 
 /// The state of a bond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum BondState {
     /// There is no link. `None`: it is being dialled.
     Unlinked {

@@ -29,6 +29,7 @@ pub enum StorageClass {
 /// The variants are listed from most to least preferred. A preference affects elections and
 /// leadership transfers, but it does not guarantee which member leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum LeadershipPreference {
     /// The member votes and starts elections without delay. This is the default.
     #[default]
@@ -67,6 +68,7 @@ impl LeadershipPreference {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct Config {
     /// Time between two heartbeats of the leader. Default: 500 ms.
     #[serde(with = "humantime_serde")]
@@ -130,6 +132,7 @@ pub struct Config {
     /// The rule that this member breaks.
     #[cfg(feature = "testing")]
     #[serde(skip)]
+    #[doc(hidden)]
     pub mutant: Option<smalti_base::Mutant>,
 }
 
@@ -184,6 +187,23 @@ impl Config {
         with_sessions_max(sessions_max: u32);
         with_session_bytes_max(session_bytes_max: u32);
         with_recover_after(recover_after: Duration);
+    }
+
+    /// Sets the storage class, which applications select with `with_storage` on the group's builder.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_storage(mut self, storage: StorageClass) -> Self {
+        self.storage = storage;
+        self
+    }
+
+    /// Enables a deliberate bug.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_mutant(mut self, mutant: Option<smalti_base::Mutant>) -> Self {
+        self.mutant = mutant;
+        self
     }
 
     /// Returns the number of entries to request at a time.

@@ -8,6 +8,7 @@ use super::types::{Index, Term};
 
 /// Where a command is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ApplyContext {
     /// The entry it comes from.
     pub index: Index,
@@ -15,6 +16,18 @@ pub struct ApplyContext {
     pub term: Term,
     /// The release of the group's own rules that is in force. State machines of applications need not look at it.
     pub release: u16,
+}
+
+impl ApplyContext {
+    /// Creates the context of the entry at `index`, for unit tests of a state machine.
+    #[must_use]
+    pub fn new(index: Index, term: Term) -> Self {
+        Self {
+            index,
+            term,
+            ..Self::default()
+        }
+    }
 }
 
 /// What the group replicates: a function of the commands applied to it, in order, and of nothing else.

@@ -78,6 +78,7 @@ pub struct Status<'a> {
 
 /// What a member does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Role {
     /// It belongs to no generation yet.
     Forming,

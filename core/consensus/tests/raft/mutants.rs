@@ -282,10 +282,7 @@ const CAUGHT: &[(Mutant, &str)] = &[
 
 /// Why a run is not what the script says; `None` where it is.
 fn noticed(name: &str, mutant: Option<Mutant>) -> Option<String> {
-    let config = Config {
-        mutant,
-        ..Config::default()
-    };
+    let config = Config::default().with_mutant(mutant);
     let run = catch_unwind(AssertUnwindSafe(|| script::run(name, config)));
     match run {
         Err(panic) => {

@@ -133,6 +133,7 @@ impl History {
 ///
 /// Whatever the choice: where a subscription is lost, the next one to that producer goes on where it ended, as far as the producer's history reaches back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Start {
     /// With what is sent after it has subscribed.
     #[default]

@@ -122,11 +122,7 @@ version!(
 const PEER: PeerId = PeerId::from_bytes([7; 32]);
 
 fn apply(machine: &mut Erased, command: &[u8]) -> Answer<u64> {
-    let context = ApplyContext {
-        index: Index(1),
-        term: Term(1),
-        ..ApplyContext::default()
-    };
+    let context = ApplyContext::new(Index(1), Term(1));
     wire::decode(&machine.apply(context, command)).unwrap_or(Answer::Unknown)
 }
 

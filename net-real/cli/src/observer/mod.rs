@@ -317,10 +317,8 @@ async fn sync_with(network: &Network, peer: &BootstrapPeer) -> Result<(), String
 
 /// Dials a peer without being a node. Gives who answers, or says why nobody does.
 async fn dial(peer: &BootstrapPeer) -> Result<PeerId, String> {
-    let tuning = Tuning {
-        handshake_timeout: Duration::from_secs(2),
-        ..Tuning::default()
-    };
+    let mut tuning = Tuning::default();
+    tuning.handshake_timeout = Duration::from_secs(2);
     let config = EndpointConfig {
         secret_key: SecretKey::random(),
         addresses: Vec::new(),

@@ -399,6 +399,7 @@ const fn role(role: Role) -> &'static str {
         Role::PreCandidate | Role::Candidate => "candidate",
         Role::Leader => "leader",
         Role::Stopped => "stopped",
+        _ => "unknown",
     }
 }
 

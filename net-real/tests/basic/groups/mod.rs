@@ -65,13 +65,11 @@ impl StateMachine for Sum {
 
 /// Short times, so that tests need not wait.
 fn quick() -> ConsensusConfig {
-    ConsensusConfig {
-        heartbeat_interval: Duration::from_millis(50),
-        heartbeat_jitter: Duration::from_millis(20),
-        election_timeout: Duration::from_millis(400),
-        election_timeout_jitter: Duration::from_millis(200),
-        ..ConsensusConfig::default()
-    }
+    ConsensusConfig::default()
+        .with_heartbeat_interval(Duration::from_millis(50))
+        .with_heartbeat_jitter(Duration::from_millis(20))
+        .with_election_timeout(Duration::from_millis(400))
+        .with_election_timeout_jitter(Duration::from_millis(200))
 }
 
 fn builder(bootstrap: Option<&Network>) -> NetworkBuilder {
@@ -198,10 +196,7 @@ async fn what_cannot_work_is_refused_when_joining() {
     let network = builder(None).build().await.unwrap();
     let durable = group_of(&network).with_storage(Storage::Durable);
     assert!(matches!(durable.join().await, Err(JoinError::NoDataDir)));
-    let config = ConsensusConfig {
-        max_voters: 0,
-        ..quick()
-    };
+    let config = quick().with_max_voters(0);
     let impossible = group_of(&network).with_consensus_config(config).join();
     assert!(matches!(impossible.await, Err(JoinError::Config(_))));
     // Neither has left anything behind.

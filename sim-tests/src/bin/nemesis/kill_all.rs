@@ -46,12 +46,10 @@ pub(crate) fn run(cluster: &mut Cluster<'_>, rounds: u32) -> Result<Findings, Fa
 
 /// Submits consecutive values from `first` at full speed, and answers read requests.
 pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests) -> Result<()> {
-    let config = ConsensusConfig {
-        // Frequent snapshots make it likely that a kill interrupts a snapshot or log compaction.
-        snapshot_interval: 512,
-        log_window: 512,
-        ..ConsensusConfig::default()
-    };
+    // Frequent snapshots make it likely that a kill interrupts a snapshot or log compaction.
+    let config = ConsensusConfig::default()
+        .with_snapshot_interval(512)
+        .with_log_window(512);
     let group = network
         .groups()
         .with_key(GroupKey::from_bytes([9; 32]))

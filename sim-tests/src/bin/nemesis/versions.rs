@@ -160,11 +160,8 @@ pub(crate) async fn client<V: Version>(
             reporter.tries_new_command.store(tries, Ordering::Relaxed);
         }
     });
-    let config = ConsensusConfig {
-        // Frequent snapshots make each version restore snapshots that the other version wrote.
-        snapshot_interval: 256,
-        ..ConsensusConfig::default()
-    };
+    // Frequent snapshots make each version restore snapshots that the other version wrote.
+    let config = ConsensusConfig::default().with_snapshot_interval(256);
     let served = serve::<V>(network.clone(), writer(client_of(first)), config, board).await;
     served.map_err(|error| error.to_string().into())
 }
