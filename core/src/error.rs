@@ -6,7 +6,7 @@ use std::fmt;
 use smalti_base::id::ParseIdError;
 
 use crate::collections::{OpenError, WriteError};
-use crate::functions::{CallError, DispatchError, HandlerError, Refusal as CallRefusal};
+use crate::functions::{CallError, CallRefusal, DispatchError, HandlerError};
 use crate::groups::{
     BackupError, CommandError, DeleteError, JoinError, LeaveError, OperationError,
     OperationRefused, QueryError, Stopped, TransferError,
@@ -187,7 +187,7 @@ classify! {
     type ParseIdError { _ => InvalidInput, }
 
     type network::Error {
-        Self::Bind(_) | Self::Storage(_) | Self::Directory(_) | Self::Metrics { .. } => Io,
+        Self::Bind(_) | Self::Storage(_) | Self::Dht(_) | Self::Metrics { .. } => Io,
         Self::InvalidName(_)
         | Self::EmptySecret
         | Self::EmptyKey
@@ -206,7 +206,7 @@ classify! {
         | Self::Decode(_)
         | Self::Violation { .. } => Incompatible,
         Self::HelloTimeout { .. } | Self::Unanswered { .. } => TimedOut,
-        Self::Oneself => InvalidInput,
+        Self::LocalPeer => InvalidInput,
         Self::Dial(_)
         | Self::Unstable { .. }
         | Self::Stream(_)
@@ -236,7 +236,7 @@ classify! {
         Self::SchemaDiffers { .. } => Incompatible,
         Self::NoEgress
         | Self::HistoryAndUndelivered
-        | Self::StateOfDurable
+        | Self::FoldWithDurableHistory
         | Self::NoDataDir
         | Self::HistoryName { .. } => InvalidInput,
         Self::TooMany { .. } => LimitExceeded,
@@ -250,7 +250,7 @@ classify! {
 
     type SendError {
         Self::Closed(_) => Stopped,
-        Self::Unreadable { .. } => Incompatible,
+        Self::IncompatibleSchema { .. } => Incompatible,
         Self::Encode(_) | Self::TooLarge { .. } => InvalidInput,
     }
 
@@ -258,7 +258,7 @@ classify! {
         Self::Offline(_) => Unavailable,
         Self::Full(_) => Busy,
         Self::Closed(..) => Stopped,
-        Self::Unreadable { .. } => Incompatible,
+        Self::IncompatibleSchema { .. } => Incompatible,
         Self::Encode { .. } | Self::TooLarge { .. } => InvalidInput,
     }
 
@@ -276,7 +276,7 @@ classify! {
         Self::Rejected(CallRefusal::Rejected)
         | Self::CallerTicketExpired
         | Self::HandlerTicketExpired => PermissionDenied,
-        Self::Rejected(CallRefusal::Unreadable { .. }) | Self::Decode(_) => Incompatible,
+        Self::Rejected(CallRefusal::IncompatibleSchema { .. }) | Self::Decode(_) => Incompatible,
         Self::Rejected(_) => FailedPrecondition,
         Self::TimedOut => TimedOut,
         Self::Encode(_) | Self::TooLarge(_) => InvalidInput,
@@ -301,7 +301,7 @@ classify! {
         | Self::WriteKey(_)
         | Self::EmptyKey
         | Self::NoDataDir
-        | Self::StoredBefore(_) => InvalidInput,
+        | Self::StorageMismatch(_) => InvalidInput,
         Self::AlreadyJoined(_) => AlreadyExists,
         Self::Storage { .. } => Io,
         Self::Restore { .. } => Incompatible,
@@ -311,7 +311,7 @@ classify! {
 
     for<C> type CommandError<C> {
         Self::Unencodable { .. } | Self::TooLong { .. } => InvalidInput,
-        Self::Unreadable { .. } | Self::Refused(_) | Self::Undecodable(_) => Incompatible,
+        Self::IncompatibleSchema { .. } | Self::Refused(_) | Self::Undecodable(_) => Incompatible,
         Self::Busy(_) => Busy,
         Self::ReadOnly(_) => PermissionDenied,
         Self::Conflict { .. } | Self::NotLeader(_) => FailedPrecondition,
@@ -355,7 +355,7 @@ classify! {
         Self::NotAMember => FailedPrecondition,
         Self::ReadOnly => PermissionDenied,
         Self::Unavailable(_) | Self::Interrupted | Self::Unknown => Unavailable,
-        Self::OtherMachine | Self::Unreadable(_) => Incompatible,
+        Self::StateMachineMismatch | Self::Undecodable(_) => Incompatible,
     } applied if |error| matches!(error, Self::Unknown);
 
     type OperationRefused {
@@ -382,12 +382,12 @@ classify! {
         Self::Backup(error) => error.kind(),
         Self::Link(error) => error.kind(),
         Self::Unproved => PermissionDenied,
-        Self::NotABackup(_) => Incompatible,
+        Self::InvalidBackup(_) => Incompatible,
     } applied if |error| match error {
         Self::Refused(error) => error.may_have_applied(),
         Self::Backup(error) => error.may_have_applied(),
         Self::Link(_) => true,
-        Self::Unproved | Self::NotABackup(_) => false,
+        Self::Unproved | Self::InvalidBackup(_) => false,
     };
 
     type OpenError {

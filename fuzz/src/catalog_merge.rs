@@ -16,7 +16,7 @@ use nodes::Node;
 use pool::{Born, GAP, POOL, PURGE_AFTER};
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
-use smalti_discovery::{Command, Refusal, RequestError, Status, SyncMessage, VerifiedEntry};
+use smalti_discovery::{Command, EntryRefusal, RequestError, Status, SyncMessage, VerifiedEntry};
 
 use crate::Seed;
 use crate::script::Script;
@@ -71,11 +71,11 @@ struct Model {
 }
 
 impl Model {
-    fn accept(&mut self, now: Instant, born: &Born) -> Result<(), Refusal> {
+    fn accept(&mut self, now: Instant, born: &Born) -> Result<(), EntryRefusal> {
         let peer = *born.entry.id();
         if let Some(held) = self.held.get(&peer) {
             match born.entry.precedence(&held.entry) {
-                Ordering::Less => return Err(Refusal::Outranked),
+                Ordering::Less => return Err(EntryRefusal::Outranked),
                 Ordering::Equal => return Ok(()),
                 Ordering::Greater => {}
             }
@@ -87,7 +87,7 @@ impl Model {
             born.entry.version() <= floor.entry.version() && !is_later_run
         };
         if born.has_expired(now) || floor.is_some_and(is_barred) {
-            return Err(Refusal::Stale);
+            return Err(EntryRefusal::Stale);
         }
         self.held.insert(peer, born.clone());
         Ok(())

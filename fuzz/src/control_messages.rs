@@ -9,12 +9,12 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{decode, encode};
 use smalti_core::functions::FunctionReport;
 use smalti_core::groups::{BackupError, GroupReport};
-use smalti_core::streams::{StreamReport, UnreadReport};
+use smalti_core::streams::{IncompatibleConsumer, StreamReport};
 use smalti_core::testing::{
     ADMIN, INSPECTION, READ_REQUEST, READ_RESPONSE, RELAY, Transcoder, transcode,
 };
-use smalti_discovery::paths::{HEADER_LEN, Incoming, Table, Way, is_made_up};
-use smalti_messaging::functions::{Described, Message, Refusal, Types};
+use smalti_discovery::paths::{HEADER_LEN, Incoming, RelayedPath, Table, is_made_up};
+use smalti_messaging::functions::{CallRefusal, Described, Message, Types};
 
 use crate::script::Script;
 use crate::{Body, Seed, small_stack};
@@ -76,7 +76,7 @@ fn inspection(message: &[u8]) {
     if let Ok(function) = decode::<FunctionReport>(report) {
         assert_printable(&function.name);
     }
-    if let Ok(unread) = decode::<UnreadReport>(report) {
+    if let Ok(unread) = decode::<IncompatibleConsumer>(report) {
         assert_one_line(&unread.difference);
     }
     // The names of tags and voters follow an id. The transcoder has already decoded them once.
@@ -116,7 +116,7 @@ fn relay_packets(mut script: Script<'_>) {
         let table = &mut tables[usize::from(action & 1)];
         let packet = match (action >> 1) % 6 {
             0 => {
-                let way = Way {
+                let way = RelayedPath {
                     relay: address(&mut script),
                     to_peer: script.byte().into(),
                     from_peer: script.byte().into(),
@@ -184,7 +184,7 @@ pub fn seeds() -> Vec<Seed> {
     }
     let types = Types {
         reply: Described::of::<(Option<u64>, Vec<String>)>(),
-        error: Described::of::<Refusal>(),
+        error: Described::of::<CallRefusal>(),
     };
     let described = encode(&(2_u8, Message::Described(types)));
     seeds.push(("call-described".to_owned(), described.expect("it encodes")));

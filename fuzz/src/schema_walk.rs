@@ -4,7 +4,9 @@
 //! the first, with its length in two bytes, and the data come last.
 
 use bytes::BytesMut;
-use smalti_base::schema::{Copier, Field, Fit, Schema, common, difference, lost, recast, to_json};
+use smalti_base::schema::{
+    Compatibility, Copier, Field, Schema, common, difference, lost, recast, to_json,
+};
 use smalti_base::text::escape;
 use smalti_base::wire::Values;
 
@@ -41,7 +43,7 @@ fn walk(input: &[u8]) {
 
 fn walk_one(schema: &Schema, data: &[u8]) {
     let _ = (schema.stream_id(), format!("{schema:?}"));
-    assert_printable(&Fit::none(schema).differences[0].path);
+    assert_printable(&Compatibility::none(schema).differences[0].path);
     assert_eq!(lost(schema, data, data), None);
     let (sent, back) = data.split_at(data.len() / 2);
     if let Some(difference) = lost(schema, sent, back) {
@@ -66,7 +68,7 @@ fn walk_one(schema: &Schema, data: &[u8]) {
 
 fn walk_both(one: &Schema, other: &Schema, data: &[u8]) {
     let found = difference(one, other, "value");
-    for text in [found.path, found.there, found.here] {
+    for text in [found.path, found.remote, found.local] {
         assert_printable(&text);
     }
     let field = |byte: &u8| {

@@ -32,7 +32,8 @@ use smalti_messaging::streams::segment::{
     DatumTooLarge, Progress, Segment, SegmentWriter, marker, parse_marker,
 };
 use smalti_messaging::streams::{
-    Beginning, ConsumerNumber, Criteria, Marker, Place, Refusal, Reply, Subscribe, SubscribeFrom,
+    Beginning, ConsumerNumber, Criteria, Marker, Place, Reply, Subscribe, SubscribeFrom,
+    SubscriptionRefusal,
 };
 
 use crate::script::Script;
@@ -443,7 +444,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
                 previous: position,
                 entries: vec![entry],
                 commit: Index(3),
-                kept_from: Index(1),
+                first_retained: Index(1),
                 round: 9,
                 can_wait: false,
             }),
@@ -493,10 +494,10 @@ fn replies() -> Vec<(&'static str, Reply)> {
         next: 7,
     };
     let schema = Schema::of::<(u64, Option<String>)>().to_bytes();
-    let differs = Refusal::Unreadable(Difference {
+    let differs = SubscriptionRefusal::IncompatibleSchema(Difference {
         path: "Order.price".to_owned(),
-        there: "u32".to_owned(),
-        here: "String".to_owned(),
+        remote: "u32".to_owned(),
+        local: "String".to_owned(),
     });
     vec![
         ("reply-accepted", Reply::Accepted(accepted)),
@@ -505,11 +506,14 @@ fn replies() -> Vec<(&'static str, Reply)> {
             Reply::Described(schema.unwrap_or_default().into()),
         ),
         ("reply-waiting", Reply::Waiting { max: 16 }),
-        ("reply-unknown", Reply::Refused(Refusal::UnknownStream)),
+        (
+            "reply-unknown",
+            Reply::Refused(SubscriptionRefusal::UnknownStream),
+        ),
         ("reply-schema", Reply::Refused(differs)),
         (
             "reply-capacity",
-            Reply::Refused(Refusal::NoCapacity { max: 16 }),
+            Reply::Refused(SubscriptionRefusal::NoCapacity { max: 16 }),
         ),
     ]
 }

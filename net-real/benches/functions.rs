@@ -20,7 +20,7 @@ use smalti::streams::Raw;
 use smalti::{Network, NetworkBuilder, function};
 
 use self::connected::Connected;
-use self::processor::processor_time;
+use self::processor::cpu_time;
 
 const CALLS: usize = 100_000;
 const CONNECTIONS: usize = 500;
@@ -80,11 +80,11 @@ fn main() {
 
 /// Makes so many calls, and gives their processor time in us.
 async fn cost<F: Future<Output = ()>>(count: usize, call: impl Fn() -> F) -> f64 {
-    let before = processor_time();
+    let before = cpu_time();
     let calls = stream::iter(0..count).map(|_| call());
     let calls = calls.buffer_unordered(IN_FLIGHT.min(count));
     calls.for_each(|()| std::future::ready(())).await;
-    (processor_time() - before).as_secs_f64() * 1e6 / count as f64
+    (cpu_time() - before).as_secs_f64() * 1e6 / count as f64
 }
 
 async fn answer(there: quinn::Connection) {
@@ -113,14 +113,14 @@ async fn bare() -> f64 {
 }
 
 async fn a_connection_each() -> f64 {
-    let before = processor_time();
+    let before = cpu_time();
     for _ in 0..CONNECTIONS {
         let connected = Connected::new().await;
         let answering = tokio::spawn(answer(connected.there.clone()));
         ask(&connected.here).await;
         answering.abort();
     }
-    (processor_time() - before).as_secs_f64() * 1e6 / CONNECTIONS as f64
+    (cpu_time() - before).as_secs_f64() * 1e6 / CONNECTIONS as f64
 }
 
 fn node() -> NetworkBuilder {

@@ -15,7 +15,7 @@ use smalti::streams::Raw;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use self::processor::processor_time;
+use self::processor::cpu_time;
 
 const PAIRS: usize = 20;
 const MESSAGES: u32 = 2_000_000;
@@ -72,7 +72,7 @@ fn measure(are_served: bool) -> (f64, f64) {
         let mut producer = from.streams().produce::<Raw>();
         let mut consumer = to.streams().consume::<Raw>();
         producer.when().subscribed().await.expect("still running");
-        let before = processor_time();
+        let before = cpu_time();
         let reading = tokio::spawn(async move {
             for _ in 0..MESSAGES {
                 consumer.recv().await.expect("the node runs");
@@ -87,7 +87,7 @@ fn measure(are_served: bool) -> (f64, f64) {
         }
         producer.flush().await.expect("it has a consumer");
         reading.await.expect("no panic");
-        let of_message = each(processor_time() - before, MESSAGES);
+        let of_message = each(cpu_time() - before, MESSAGES);
 
         let groups = [join(&from).await, join(&to).await];
         for group in &groups {
@@ -95,11 +95,11 @@ fn measure(are_served: bool) -> (f64, f64) {
         }
         let leader = groups.iter().find(|group| group.is_leader());
         let leader = leader.expect("one of the two leads");
-        let before = processor_time();
+        let before = cpu_time();
         for _ in 0..COMMANDS {
             leader.execute(()).await.expect("the group runs");
         }
-        let of_command = each(processor_time() - before, COMMANDS);
+        let of_command = each(cpu_time() - before, COMMANDS);
         for scraping in scraping.into_iter().flatten() {
             scraping.abort();
         }

@@ -11,11 +11,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::SinkExt;
-use smalti::network::WayTo;
+use smalti::network::PeerPath;
 use smalti::streams::Raw;
 use smalti::{Network, NetworkBuilder, backend::QuicRuntime};
 
-use self::processor::processor_time;
+use self::processor::cpu_time;
 use self::router::{Lets, Router};
 
 const MESSAGE_LEN: usize = 16 << 10;
@@ -87,7 +87,7 @@ async fn measure(way: Way) {
     there.when().subscribed().await.expect("still running");
     if way == Way::Found {
         *lets.lock().expect("nobody panics") = Lets::Answers;
-        while !matches!(a.way_to(b.local().id()), Some(WayTo::At(_))) {
+        while !matches!(a.path_to(b.local().id()), Some(PeerPath::Direct(_))) {
             there
                 .send(Raw::from(vec![7; 64]))
                 .await
@@ -96,7 +96,7 @@ async fn measure(way: Way) {
         }
     }
 
-    let (started, before) = (Instant::now(), processor_time());
+    let (started, before) = (Instant::now(), cpu_time());
     let reading = tokio::spawn(async move {
         for _ in 0..MESSAGES {
             at_b.recv().await.expect("the node runs");
@@ -112,7 +112,7 @@ async fn measure(way: Way) {
     }
     there.flush().await.expect("it has a consumer");
     let mut at_b = reading.await.expect("no panic");
-    let (elapsed, used) = (started.elapsed(), processor_time() - before);
+    let (elapsed, used) = (started.elapsed(), cpu_time() - before);
     let megabytes = (MESSAGES * MESSAGE_LEN) as f64 / 1e6;
 
     let (mut back, mut at_a) = (b.streams().produce::<u32>(), a.streams().consume::<u32>());

@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures_util::SinkExt;
-use processor::processor_time;
+use processor::cpu_time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti::groups::{ApplyContext, Group, GroupKey, Serialized, StateMachine};
@@ -150,7 +150,7 @@ async fn messages<Received: Datum>(what: &str) -> Duration {
         .expect("it is new");
     producer.when().subscribed().await.expect("still running");
     let text = "x".repeat(len);
-    let before = processor_time();
+    let before = cpu_time();
     let receiving = tokio::spawn(async move {
         for _ in 0..count {
             consumer.recv().await.expect("the node runs");
@@ -167,7 +167,7 @@ async fn messages<Received: Datum>(what: &str) -> Duration {
     }
     producer.flush().await.expect("it has a consumer");
     receiving.await.expect("nothing is lost");
-    let cost = processor_time() - before;
+    let cost = cpu_time() - before;
     to.shutdown().await;
     from.shutdown().await;
     cost / count as u32
@@ -219,7 +219,7 @@ async fn commands<F: Future<Output = Joined>>(
         })
         .await
         .expect("a majority is up");
-    let before = processor_time();
+    let before = cpu_time();
     for _ in 0..count / at_once {
         let add = |account| old::Add { account, amount: 7 };
         if at_once == 1 {
@@ -230,7 +230,7 @@ async fn commands<F: Future<Output = Joined>>(
             executed.expect("a majority is up");
         }
     }
-    let cost = processor_time() - before;
+    let cost = cpu_time() - before;
     for (network, _group) in [second, third] {
         network.shutdown().await;
     }

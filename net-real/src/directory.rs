@@ -17,7 +17,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::runtime::{BoxFuture, DirectoryKeys, Nearby, Presence};
+use smalti_core::runtime::{BoxFuture, DhtKeys, LocalDiscovery, Presence};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -73,7 +73,7 @@ impl Directory {
         tokio: &Handle,
         by: Option<Vec<String>>,
         presence: Presence,
-        keys: &DirectoryKeys,
+        keys: &DhtKeys,
     ) -> Self {
         let writer = Writer::new(keys);
         let (sender, found) = mpsc::unbounded_channel();
@@ -120,7 +120,7 @@ fn start(by: Option<&[String]>) -> io::Result<Dht> {
     builder.build()
 }
 
-impl Nearby for Directory {
+impl LocalDiscovery for Directory {
     fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
         Box::pin(async {
             match self.found.recv().await {
@@ -130,7 +130,7 @@ impl Nearby for Directory {
         })
     }
 
-    fn sees_within(&self) -> Duration {
+    fn discovery_delay(&self) -> Duration {
         SEEN_WITHIN
     }
 }
@@ -237,7 +237,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(keys: &DirectoryKeys) -> Self {
+    fn new(keys: &DhtKeys) -> Self {
         let sealing = UnboundKey::new(&CHACHA20_POLY1305, &keys.sealing);
         Self {
             signing: SigningKey::from_bytes(&keys.signing),
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn an_entry_of_full_length_fits() {
-        let writer = Writer::new(&DirectoryKeys {
+        let writer = Writer::new(&DhtKeys {
             signing: [3; 32],
             sealing: [3; 32],
         });

@@ -11,7 +11,7 @@ use mdns_sd::{IfKind, Receiver, ResolvedService, ServiceDaemon, ServiceEvent, Se
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::runtime::{BoxFuture, Nearby, Presence};
+use smalti_core::runtime::{BoxFuture, LocalDiscovery, Presence};
 
 /// Nodes that start together see each other after some tens of milliseconds, and after a second where the first packet is lost.
 const SEEN_WITHIN: Duration = Duration::from_secs(1);
@@ -106,7 +106,7 @@ impl Mdns {
     }
 }
 
-impl Nearby for Mdns {
+impl LocalDiscovery for Mdns {
     fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
         Box::pin(async {
             while let Ok(event) = self.events.recv_async().await {
@@ -121,7 +121,7 @@ impl Nearby for Mdns {
         })
     }
 
-    fn sees_within(&self) -> Duration {
+    fn discovery_delay(&self) -> Duration {
         SEEN_WITHIN
     }
 }

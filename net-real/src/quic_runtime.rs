@@ -23,8 +23,8 @@ use smalti_core::discovery::HostAddr;
 use smalti_core::monitoring::Metrics;
 use smalti_core::network::{Backend, DefaultBackend, Provides};
 use smalti_core::runtime::{
-    BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Disk, Endpoint, EndpointConfig,
-    Entropy, Nearby, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
+    BindError, BlockingWork, BoxFuture, Clock, DhtKeys, Disk, Endpoint, EndpointConfig, Entropy,
+    LocalDiscovery, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
 };
 use smalti_discovery::PeerEntry;
 use tokio::runtime::Handle;
@@ -199,12 +199,12 @@ impl Transport for QuicRuntime {
     }
 
     #[cfg(feature = "mdns")]
-    fn search_nearby(&self, presence: Presence) -> io::Result<Box<dyn Nearby>> {
+    fn search_mdns(&self, presence: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
         Ok(Box::new(Mdns::start(&presence)?))
     }
 
     #[cfg(not(feature = "mdns"))]
-    fn search_nearby(&self, _: Presence) -> io::Result<Box<dyn Nearby>> {
+    fn search_mdns(&self, _: Presence) -> io::Result<Box<dyn Nearby>> {
         // Local discovery is on by default, so the builder ignores this error and starts the node.
         let error = feature_disabled("mdns");
         tracing::warn!(%error, "local discovery is unavailable");
@@ -212,18 +212,14 @@ impl Transport for QuicRuntime {
     }
 
     #[cfg(feature = "dht")]
-    fn search_directory(
-        &self,
-        presence: Presence,
-        keys: DirectoryKeys,
-    ) -> io::Result<Box<dyn Nearby>> {
+    fn search_dht(&self, presence: Presence, keys: DhtKeys) -> io::Result<Box<dyn LocalDiscovery>> {
         let nodes = self.dht_nodes.clone();
         let directory = Directory::start(&self.tokio, nodes, presence, &keys);
         Ok(Box::new(directory))
     }
 
     #[cfg(not(feature = "dht"))]
-    fn search_directory(&self, _: Presence, _: DirectoryKeys) -> io::Result<Box<dyn Nearby>> {
+    fn search_dht(&self, _: Presence, _: DhtKeys) -> io::Result<Box<dyn Nearby>> {
         Err(feature_disabled("dht"))
     }
 }

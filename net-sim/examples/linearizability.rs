@@ -4,7 +4,7 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use smalti_sim::history::{ClientId, History};
 use smalti_sim::linearizability::{
-    Checker, Keyed, KeyedOp, Register, RegisterOp, RegisterOutput, Verdict,
+    CheckResult, Checker, Keyed, KeyedOp, Register, RegisterOp, RegisterOutput,
 };
 use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;
@@ -175,8 +175,8 @@ fn main() {
         let verdict = checker.check(&history);
         let taken = real_time() - begin;
         let text = match &verdict {
-            Verdict::Linearizable => "linearizable".to_owned(),
-            Verdict::NotLinearizable(example) => format!(
+            CheckResult::Linearizable => "linearizable".to_owned(),
+            CheckResult::NotLinearizable(example) => format!(
                 "not linearizable, {} operations conflict{}",
                 example.conflict.len(),
                 if example.is_smallest {
@@ -185,7 +185,7 @@ fn main() {
                     ", or fewer"
                 }
             ),
-            Verdict::Undecided { .. } => "undecided".to_owned(),
+            CheckResult::Undecided { .. } => "undecided".to_owned(),
         };
         let Workload {
             operations,

@@ -9,7 +9,7 @@ use smalti_base::{Machine, unique_id};
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::Storage;
 use smalti_core::{Network, NetworkBuilder};
-use smalti_sim::bare::{Context, Environment, LinkEvent, LinkId, LinkInput, Links, World};
+use smalti_sim::sans_io::{Context, Environment, EventLoop, LinkEvent, LinkId, LinkInput, Links};
 use smalti_sim::time::SimTime;
 use smalti_sim::trace::digest;
 use smalti_sim::{NodeIndex, Simulation};
@@ -227,7 +227,7 @@ fn measure(what: &str, simulation: &Simulation) {
 /// Trivial machines on links.
 fn bare() {
     for nodes in [3, 5, 100, 1_000] {
-        let mut world = World::new(
+        let mut world = EventLoop::new(
             1,
             Net {
                 links: Links::default(),

@@ -6,7 +6,7 @@ use crate::cluster::CurrentRun;
 
 /// Takes note that a run has come to a state that matters and is seldom reached: that a transfer met a failover, say.
 ///
-/// [`check`](crate::check()) and campaigns say which of the states that a simulation [names](crate::Simulation::rare_states) no seed has reached: what
+/// [`check`](crate::check()) and campaigns say which of the states that a simulation [names](crate::Simulation::coverage_points) no seed has reached: what
 /// never happens is not tested. Outside of a simulation it does nothing.
 ///
 /// ```

@@ -10,7 +10,7 @@
 //! | `campaign` | scenarios over many seeds, as a program; with the feature `campaign` |
 //! | [`cluster`] | [`Simulation`]: whole nodes and applications on simulated hosts, for scenarios and users' own tests; up to some ten hosts |
 //! | [`Deployment`] | replicas of an application under a simulated orchestrator |
-//! | [`bare`] | [`bare::World`]: machines in an event loop of their own, without executor and sockets; millions of events per second, thousands of nodes |
+//! | [`sans_io`] | [`sans_io::EventLoop`]: machines in an event loop of their own, without executor and sockets; millions of events per second, thousands of nodes |
 //! | [`disk`] | a disk that loses and tears what is not synced, fails, fills up and rots |
 //! | [`faults`] | the one vocabulary of what goes wrong, for both levels: plans, schedules, what becomes of each packet |
 //! | [`link`] | the transport under simulated nodes: QUIC's shape without its cryptography, as a machine |
@@ -40,7 +40,6 @@
 #[macro_use]
 mod setters;
 
-pub mod bare;
 #[cfg(feature = "campaign")]
 #[cfg_attr(docsrs, doc(cfg(feature = "campaign")))]
 pub mod campaign;
@@ -57,6 +56,7 @@ mod names;
 mod reduced;
 pub mod rng;
 mod runner;
+pub mod sans_io;
 mod seeds;
 pub mod shrink;
 #[cfg_attr(
@@ -73,8 +73,8 @@ use std::fmt;
 pub use check::check;
 pub use cluster::{
     AppResult, Cause, Control, Deployment, DiskSnapshot, Nat, NotReady, OperationId, Orchestrator,
-    Replica, Report, SimulatedTime, Simulation, SimulationError, WarmStart, sleep, takes_place,
-    timeout,
+    Replica, Report, SimulatedTime, Simulation, SimulationError, WarmStart, operation_enabled,
+    sleep, timeout,
 };
 pub use coverage::{Coverage, reached};
 pub use seeds::{ParseSeedsError, Seeds};

@@ -63,7 +63,7 @@ impl Totals {
     pub(crate) fn add(&mut self, coverage: &Coverage, faults: &[FaultEvent], effects: &[u64]) {
         self.coverage.add(coverage);
         let known = faults.iter().zip(effects);
-        for (_, effect) in known.filter(|(fault, _)| fault.is_harm()) {
+        for (_, effect) in known.filter(|(fault, _)| fault.is_disruptive()) {
             self.faults += 1;
             self.idle_faults += u64::from(*effect == 0);
         }

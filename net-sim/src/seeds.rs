@@ -10,7 +10,7 @@ pub struct Seeds(Range<u64>);
 impl Seeds {
     /// From 0 on so many, one at least.
     #[must_use]
-    pub fn first_ones(count: u64) -> Self {
+    pub fn up_to(count: u64) -> Self {
         Self(0..count.max(1))
     }
 

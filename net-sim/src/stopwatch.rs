@@ -38,7 +38,7 @@ impl Stopwatch {
     /// the system does not tell, the time that has passed.
     #[cfg(feature = "campaign")]
     #[must_use]
-    pub fn processor_time(&self) -> Duration {
+    pub fn cpu_time(&self) -> Duration {
         match (self.taken_before, taken()) {
             (Some(before), Some(now)) => now.saturating_sub(before),
             (None, _) | (_, None) => self.elapsed(),

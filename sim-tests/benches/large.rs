@@ -175,7 +175,7 @@ async fn measure(control: Control, nodes: usize, board: Rc<Board>, memory: f64) 
     control.sleep(STEADY / 2).await;
     let (before, stopwatch) = (sent(), Stopwatch::start());
     control.sleep(STEADY).await;
-    let busy = stopwatch.processor_time().div_duration_f64(STEADY) / nodes as f64;
+    let busy = stopwatch.cpu_time().div_duration_f64(STEADY) / nodes as f64;
     let since = sent()
         .into_iter()
         .zip(before)

@@ -4,7 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use smalti_sim::campaign::{self, answer_with, exit_code};
+use smalti_sim::campaign::{self, exit_code, run_with_output};
 use smalti_sim_tests::SCENARIOS;
 use smalti_sim_tests::mutants::{Mutants, mutants};
 
@@ -33,12 +33,12 @@ enum Command {
 
 fn main() -> ExitCode {
     let out = &mut io::stdout().lock();
-    let answered = answer_with(
+    let answered = run_with_output(
         std::env::args_os(),
         SCENARIOS,
         out,
         |asked: Arguments, campaign, out| match asked.command {
-            Command::Campaign(command) => campaign.carry_out(&command, out),
+            Command::Campaign(command) => campaign.execute(&command, out),
             Command::Mutants(arguments) => mutants(&arguments, SCENARIOS, out),
         },
     );

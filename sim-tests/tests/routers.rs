@@ -9,7 +9,7 @@ use std::time::Duration;
 use smalti_base::id::{PeerId, StoreId};
 use smalti_base::unique_id;
 use smalti_core::collections::Set;
-use smalti_core::network::{RelayMode, WayTo};
+use smalti_core::network::{PeerPath, RelayMode};
 use smalti_core::{Network, NetworkBuilder};
 use smalti_sim::rng::{Streams, between};
 use smalti_sim::{AppResult, Control, Nat, Simulation, check};
@@ -164,8 +164,8 @@ fn a_host_is_dialled_where_relays_see_it() {
                 while network.inspect(other).await.is_err() {
                     network.clock().sleep(Duration::from_millis(100)).await;
                 }
-                assert_ne!(network.way_to(other), Some(WayTo::Relayed));
-                assert!(network.way_to(relay).is_some());
+                assert_ne!(network.path_to(other), Some(PeerPath::Relayed));
+                assert!(network.path_to(relay).is_some());
                 *reached.borrow_mut() = true;
                 std::future::pending().await
             }

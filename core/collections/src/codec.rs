@@ -194,7 +194,7 @@ impl<'a> Decoder<'a> {
         match copy {
             Ok(()) => Ok(copied),
             Err(CopyError::Malformed(error)) => Err(Unreadable::Malformed(error)),
-            Err(CopyError::Undescribed) => Err(undescribed()),
+            Err(CopyError::SchemaRequired) => Err(undescribed()),
         }
     }
 

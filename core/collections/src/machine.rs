@@ -106,7 +106,7 @@ impl Machine {
         if !self.is_hidden() || self.conflict.is_some() {
             return;
         }
-        self.conflict = self.census().1.map(SchemaConflict::Unreadable);
+        self.conflict = self.census().1.map(SchemaConflict::IncompatibleSchema);
         if self.conflict.is_none() {
             self.last_decodable = None;
             // The recorded changes still include undecodable values.
@@ -152,7 +152,7 @@ impl Machine {
         let outcome = match applied {
             Ok(outcome) => outcome,
             Err(error) => {
-                self.conflict = Some(SchemaConflict::Unreadable(error));
+                self.conflict = Some(SchemaConflict::IncompatibleSchema(error));
                 return Outcome::Malformed;
             }
         };
@@ -238,7 +238,7 @@ impl Machine {
         let mut contents = (self.empty)();
         let (mut schemas, mut conflict) =
             snapshot::read(chunks, &mut *contents, &self.types, false)?;
-        let is_hidden = matches!(conflict, Some(SchemaConflict::Unreadable(_)));
+        let is_hidden = matches!(conflict, Some(SchemaConflict::IncompatibleSchema(_)));
         if is_hidden {
             contents = (self.empty)();
             (schemas, conflict) = snapshot::read(chunks, &mut *contents, &self.types, true)?;

@@ -107,7 +107,7 @@ pub(super) fn read(
             Ok(()) => {}
             Err(PutError::Malformed(error)) => return Err(error),
             Err(PutError::Refused(error)) => {
-                return Ok((schemas, Some(SchemaConflict::Unreadable(error))));
+                return Ok((schemas, Some(SchemaConflict::IncompatibleSchema(error))));
             }
         }
     }

@@ -43,7 +43,7 @@ pub enum SchemaConflict {
     #[error(
         "this node cannot read what the collection holds, {0}: run a program whose type can, or use another id"
     )]
-    Unreadable(ReadError),
+    IncompatibleSchema(ReadError),
 }
 
 impl Types {
@@ -82,8 +82,8 @@ impl Types {
         });
         SchemaConflict::Keys(difference.unwrap_or_else(|| Difference {
             path: "key".to_owned(),
-            there: format!("{} types", theirs.len()),
-            here: format!("{}", self.keys.len()),
+            remote: format!("{} types", theirs.len()),
+            local: format!("{}", self.keys.len()),
         }))
     }
 
@@ -131,7 +131,7 @@ fn described(schema: &Schema) -> Bytes {
 fn undescribed(what: &str, ours: &Schema) -> Difference {
     Difference {
         path: ours.name().unwrap_or(what).to_owned(),
-        there: "a type that cannot be described".to_owned(),
-        here: "another one".to_owned(),
+        remote: "a type that cannot be described".to_owned(),
+        local: "another one".to_owned(),
     }
 }

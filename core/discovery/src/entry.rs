@@ -305,7 +305,7 @@ impl PeerEntry {
 
     /// Whether `self` says of the peer what `other` says, at whatever time.
     #[must_use]
-    pub fn says_the_same_as(&self, other: &Self) -> bool {
+    pub fn has_same_content(&self, other: &Self) -> bool {
         self.incarnation == other.incarnation
             && self.status == other.status
             && self.content == other.content
@@ -679,11 +679,11 @@ mod tests {
         let mut repeated = entry(&key);
         repeated.version = repeated.version.next();
         repeated.updated_at = WallTime::from_micros(7);
-        assert!(repeated.says_the_same_as(&entry(&key)));
+        assert!(repeated.has_same_content(&entry(&key)));
         assert!(
             !repeated
                 .with_tags([Tag::from("c")])
-                .says_the_same_as(&entry(&key))
+                .has_same_content(&entry(&key))
         );
     }
 

@@ -169,7 +169,7 @@ pub enum RequestError {
     Entry(#[from] EntryError),
     /// The entry that was fed is refused.
     #[error("the entry is refused: {0}")]
-    Refused(#[from] Refusal),
+    Refused(#[from] EntryRefusal),
     /// The peer could not be reached, or left off. What had come by then is kept.
     #[error("synchronisation with {peer} ended before it was complete: {failure}")]
     SyncFailed {
@@ -183,7 +183,7 @@ pub enum RequestError {
     SyncBusy(usize),
     /// The peer is this node.
     #[error("the peer is this node itself")]
-    Oneself,
+    LocalPeer,
     /// So many entries were inserted that no more fit.
     #[error("{0} unsigned entries are in the catalog; remove some")]
     UnsignedFull(usize),
@@ -216,7 +216,7 @@ pub enum SyncFailure {
 /// Why an entry is not taken into the catalog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum EntryRefusal {
     /// It belongs to another network.
     #[error("it belongs to another network")]
     OtherNetwork,

@@ -38,7 +38,7 @@ pub use entry::{
     StreamInfo, TAGS_MAX, VerifiedEntry,
 };
 pub use io::{
-    Command, Event, Identity, Input, LocalChange, Output, Refusal, RequestError, RequestId,
+    Command, EntryRefusal, Event, Identity, Input, LocalChange, Output, RequestError, RequestId,
     SessionId, SyncFailure,
 };
 pub use machine::Discovery;

@@ -15,7 +15,7 @@ use super::config::Config;
 use super::context::Context;
 use super::entry::VerifiedEntry;
 use super::io::{
-    Command, Event, Identity, Input, LocalChange, Output, Refusal, RequestError, RequestId,
+    Command, EntryRefusal, Event, Identity, Input, LocalChange, Output, RequestError, RequestId,
     SessionId,
 };
 use super::messages::{Aged, Message, SyncMessage};
@@ -223,7 +223,7 @@ impl Discovery {
         now: Instant,
         record: &Aged<VerifiedEntry>,
         via: Via<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), EntryRefusal> {
         let peer = *record.entry.id();
         if peer == self.own.id() {
             self.receive_own(now, &record.entry, via);
@@ -246,7 +246,7 @@ impl Discovery {
                 {
                     self.broadcast.push_to(from, newer);
                 }
-                return Err(Refusal::Outranked);
+                return Err(EntryRefusal::Outranked);
             }
             Merged::New => self.discovered(now, &record.entry),
             Merged::Replaced(before) => urgent = self.replaced(now, &before, &record.entry),
@@ -288,7 +288,7 @@ impl Discovery {
     /// A peer's entry has taken the place of an earlier one; whether it says anything else.
     fn replaced(&mut self, now: Instant, before: &VerifiedEntry, entry: &VerifiedEntry) -> bool {
         match (before.is_departed(), entry.is_departed()) {
-            (false, false) if entry.says_the_same_as(before) => {
+            (false, false) if entry.has_same_content(before) => {
                 self.change(Changed::Dates);
                 return false;
             }
@@ -505,7 +505,7 @@ impl Discovery {
                     .for_each(|peer| self.views.dial(now, peer));
                 Ok(())
             }
-            Command::SyncWith(peer) if peer.id == self.own.id() => Err(RequestError::Oneself),
+            Command::SyncWith(peer) if peer.id == self.own.id() => Err(RequestError::LocalPeer),
             Command::SyncWith(peer) => {
                 let mut ctx = context!(self, now);
                 if self.sessions.open(&mut ctx, peer, Some(request)) {
@@ -519,7 +519,7 @@ impl Discovery {
                     .map_err(RequestError::from)
             }
             Command::Insert(entry) => self.insert(now, entry),
-            Command::Remove(peer) if peer == self.own.id() => Err(RequestError::Oneself),
+            Command::Remove(peer) if peer == self.own.id() => Err(RequestError::LocalPeer),
             Command::Remove(peer) => {
                 self.remove(now, peer);
                 Ok(())
@@ -557,7 +557,7 @@ impl Discovery {
         let peer = *entry.id();
         entry.check()?;
         if peer == self.own.id() {
-            return Err(RequestError::Oneself);
+            return Err(RequestError::LocalPeer);
         }
         let is_known = self.catalog().get(&peer).is_some();
         if !is_known && self.catalog().unsigned_count() >= UNSIGNED_MAX {

@@ -18,7 +18,7 @@ use smalti_base::wire::PeerAddr;
 use super::catalog::{Catalog, Record};
 use super::config::Config;
 use super::entry::{EntryVersion, PeerEntry, VerifiedEntry};
-use super::io::Refusal;
+use super::io::EntryRefusal;
 use super::messages::{Aged, EntryId};
 
 /// The most peers in a catalog, tombstones included.
@@ -130,7 +130,7 @@ impl Records {
         now: Instant,
         entry: VerifiedEntry,
         age_ms: u32,
-    ) -> Result<Merged, Refusal> {
+    ) -> Result<Merged, EntryRefusal> {
         let known = self.catalog.record(&entry.id);
         let precedence = known.map(|record| match entry.version.cmp(&record.version) {
             Ordering::Equal => entry.precedence(&record.entry),
@@ -142,16 +142,16 @@ impl Records {
             Some(Ordering::Greater) | None => {}
         }
         if entry.network != self.network {
-            return Err(Refusal::OtherNetwork);
+            return Err(EntryRefusal::OtherNetwork);
         }
         let age = Duration::from_millis(age_ms.into());
         if age >= self.purge_after {
-            return Err(Refusal::Stale);
+            return Err(EntryRefusal::Stale);
         }
         let expires = now + (self.purge_after - age);
         let grave = self.graves.get(&entry.id);
         if grave.is_some_and(|grave| grave.bars(&entry, expires)) {
-            return Err(Refusal::Stale);
+            return Err(EntryRefusal::Stale);
         }
         let known_len = known.map_or(0, |record| record.entry.wire_len());
         let growth = entry.wire_len().saturating_sub(known_len);
@@ -161,7 +161,7 @@ impl Records {
         };
         let is_too_large = growth > 0 && self.catalog.bytes() + growth > bytes_max;
         if is_too_large || (known.is_none() && self.catalog.len() >= PEERS_MAX) {
-            return Err(Refusal::Full);
+            return Err(EntryRefusal::Full);
         }
         Ok(match self.put(expires, entry) {
             None => Merged::New,

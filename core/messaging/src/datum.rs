@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::{Digest, StreamId};
-use smalti_base::schema::{Fit, Schema};
+use smalti_base::schema::{Compatibility, Schema};
 use smalti_base::{schema, text, wire};
 
 use crate::streams::Criteria;
@@ -63,8 +63,8 @@ pub trait Datum: Send + Sized + 'static {
 
     /// How far this type can read what a type of another schema writes. Default: not at all.
     #[must_use]
-    fn fit(writer: &Schema) -> Fit {
-        Fit::none(writer)
+    fn fit(writer: &Schema) -> Compatibility {
+        Compatibility::none(writer)
     }
 
     /// The message that `bytes` encode, which a type of the schema `writer` has written. The bytes come from another node: no
@@ -125,7 +125,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
         Some(Schema::of::<T>())
     }
 
-    fn fit(writer: &Schema) -> Fit {
+    fn fit(writer: &Schema) -> Compatibility {
         schema::fit::<T>(writer)
     }
 

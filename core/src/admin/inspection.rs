@@ -18,7 +18,7 @@ use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::metrics::GroupMetrics;
 use crate::groups::{Conflict, Groups, Unavailable};
-use crate::meters::{Direction, FunctionMetrics, Served, StreamMetrics};
+use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
 use crate::streams::Streams;
 use crate::task::Tasks;
 
@@ -55,7 +55,7 @@ pub(crate) enum Message {
     /// One for each stream, and way that its messages go.
     Stream(Box<StreamReport>),
     /// One for each consumer that cannot read a stream.
-    Unread(Box<UnreadReport>),
+    Unread(Box<IncompatibleConsumer>),
     /// One for each function that the node has served, and for each that it has called.
     Function(Box<FunctionReport>),
     /// One for each stream of which the node keeps what it has sent.
@@ -80,7 +80,7 @@ pub struct Inspection {
     /// The streams that it has produced or consumed.
     pub streams: Vec<StreamReport>,
     /// The consumers that cannot read its streams.
-    pub unread: Vec<UnreadReport>,
+    pub incompatible_consumers: Vec<IncompatibleConsumer>,
     /// The functions that it has served or called.
     pub functions: Vec<FunctionReport>,
     /// What it keeps of the streams that it produces.
@@ -124,12 +124,12 @@ pub struct FunctionReport {
 /// A consumer that is there and cannot read what a producer sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct UnreadReport {
+pub struct IncompatibleConsumer {
     /// The stream.
     pub stream: StreamId,
     /// The consumer's node.
     pub consumer: PeerId,
-    /// Where the types differ; `there` is the consumer's.
+    /// Where the types differ; `remote` is the consumer's.
     pub difference: Difference,
 }
 
@@ -201,7 +201,7 @@ impl GroupReport {
             committed: status.committed,
             applied: status.applied,
             is_online: status.is_online,
-            missing: status.stalled,
+            missing: status.quorum_lost,
             conflict: status.conflict,
             collection: Export::find(groups, metrics.group).map(|it| it.kind),
             // The cause can contain a panic message, which could exceed the message size.
@@ -231,7 +231,7 @@ impl From<FunctionMetrics> for FunctionReport {
         Self {
             function: metrics.function,
             name: cut(&metrics.name),
-            is_served: metrics.served == Served::Here,
+            is_served: metrics.served == FunctionRole::Handler,
             calls: metrics.calls.count(),
             time: metrics.calls.sum,
             refused: metrics.refused,
@@ -262,7 +262,7 @@ impl Inspected {
         let groups = self.groups.metrics();
         let catalog = self.discovery.catalog();
         let voters = groups.iter().flat_map(|group| {
-            let unreachable = group.status.stalled.as_deref().unwrap_or_default();
+            let unreachable = group.status.quorum_lost.as_deref().unwrap_or_default();
             group.status.voters.iter().chain(unreachable)
         });
         let departed = voters.filter(|voter| catalog.get(voter).is_none());
@@ -274,7 +274,7 @@ impl Inspected {
             groups.map(move |it| Message::Group(Box::new(GroupReport::new(it, &registry))));
         let streams = self.streams.metrics();
         let kept = |it: &StreamMetrics| {
-            let kept = it.kept?;
+            let kept = it.retained?;
             Some(Message::History(HistoryReport {
                 stream: it.stream,
                 messages: kept.messages,
@@ -286,7 +286,7 @@ impl Inspected {
         let streams = streams.map(|stream| Message::Stream(Box::new(stream.into())));
         let unread = self.streams.unread().into_iter();
         let unread = unread.map(|(stream, consumer, difference)| {
-            Message::Unread(Box::new(UnreadReport {
+            Message::Unread(Box::new(IncompatibleConsumer {
                 stream,
                 consumer,
                 difference,
@@ -334,7 +334,7 @@ pub(crate) async fn ask(connections: &Connections, peer: PeerId) -> Result<Inspe
             Some(Message::Tag(tag, name)) => drop(inspection.tags.insert(tag, name)),
             Some(Message::Group(report)) => inspection.groups.push(*report),
             Some(Message::Stream(report)) => inspection.streams.push(*report),
-            Some(Message::Unread(report)) => inspection.unread.push(*report),
+            Some(Message::Unread(report)) => inspection.incompatible_consumers.push(*report),
             Some(Message::Function(report)) => inspection.functions.push(*report),
             Some(Message::History(report)) => inspection.histories.push(report),
             Some(Message::Voter(id, name)) => drop(inspection.departed_voters.insert(id, name)),

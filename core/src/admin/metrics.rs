@@ -16,7 +16,9 @@ use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::Groups;
 pub use crate::groups::metrics::GroupMetrics;
-pub use crate::meters::{Direction, Durations, FunctionMetrics, Kept, Served, StreamMetrics};
+pub use crate::meters::{
+    Direction, FunctionMetrics, FunctionRole, HistogramSnapshot, Retained, StreamMetrics,
+};
 use crate::store::Store;
 use crate::streams::Streams;
 
@@ -34,10 +36,16 @@ pub struct Metrics {
     pub(crate) served_at: Arc<OnceLock<SocketAddr>>,
 }
 
+impl std::fmt::Debug for Metrics {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Metrics").finish_non_exhaustive()
+    }
+}
+
 /// The counts and durations of a node since its start, and how it stands at this moment.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Reading {
+pub struct MetricsSnapshot {
     /// The network that the node is in.
     pub network: NetworkId,
     /// The node.
@@ -55,7 +63,7 @@ pub struct Reading {
     /// The number of refused connections and requests, for every reason.
     pub refusals: BTreeMap<RefusalReason, u64>,
     /// How long it took to write to disk, with the sync; `None` without a data directory.
-    pub disk_writes: Option<Durations>,
+    pub disk_writes: Option<HistogramSnapshot>,
     /// The streams that are open on this node, or were closed in the last five minutes.
     pub streams: Vec<StreamMetrics>,
     /// The groups that the node is in, those of collections among them.
@@ -83,8 +91,8 @@ impl Metrics {
 
     /// Reads all. Takes a lock for a moment for each group, and none that a hot path waits for.
     #[must_use]
-    pub fn read(&self) -> Reading {
-        Reading {
+    pub fn read(&self) -> MetricsSnapshot {
+        MetricsSnapshot {
             network: self.network,
             peer: self.discovery.local_id(),
             name: self.discovery.me().name().map(Arc::from),
@@ -105,7 +113,7 @@ impl Metrics {
     }
 }
 
-impl Reading {
+impl MetricsSnapshot {
     /// Returns why the node is not ready, or `None` if all of its groups can serve.
     ///
     /// The text is the body of `/readyz`. It has one line for each

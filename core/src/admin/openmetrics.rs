@@ -10,7 +10,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::metrics::{
-    Direction, Durations, FunctionMetrics, GroupMetrics, Metrics, Reading, Served, StreamMetrics,
+    Direction, FunctionMetrics, FunctionRole, GroupMetrics, HistogramSnapshot, Metrics,
+    MetricsSnapshot, StreamMetrics,
 };
 
 impl Metrics {
@@ -40,7 +41,7 @@ impl Metrics {
 type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
 
 /// The metrics, as Prometheus reads them.
-fn of(mut reading: Reading) -> String {
+fn of(mut reading: MetricsSnapshot) -> String {
     let streams = reading.streams.iter_mut();
     let streams = streams.map(|it| (it.direction, it.stream.short(), &mut it.name));
     tell_apart(streams.collect());
@@ -49,8 +50,8 @@ fn of(mut reading: Reading) -> String {
     tell_apart(groups.collect());
     let functions = reading.functions.iter_mut().map(|it| {
         let direction = match it.served {
-            Served::Here => Direction::Produced,
-            Served::Elsewhere => Direction::Consumed,
+            FunctionRole::Handler => Direction::Produced,
+            FunctionRole::Caller => Direction::Consumed,
         };
         (direction, it.function.short(), &mut it.name)
     });
@@ -75,11 +76,11 @@ fn tell_apart(mut named: Vec<(Direction, String, &mut Arc<str>)>) {
 }
 
 #[derive(Debug)]
-struct Collected(Reading);
+struct Collected(MetricsSnapshot);
 
 impl Collector for Collected {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let Reading {
+        let MetricsSnapshot {
             network,
             peer,
             name,
@@ -159,7 +160,7 @@ fn encode_streams(metrics: &mut Writer<'_, '_>, streams: &[StreamMetrics]) -> fm
     let missed = consumed().map(|it| ([("stream", &*it.name)], it.missed));
     let help = "Messages that consumers of this node have missed.";
     metrics.counter("stream_missed_messages", help, None, missed)?;
-    let kept = || streams.iter().filter_map(|it| Some((it, it.kept?)));
+    let kept = || streams.iter().filter_map(|it| Some((it, it.retained?)));
     let messages = kept().map(|(it, kept)| ([("stream", &*it.name)], kept.messages));
     let help = "Messages that this node's producers keep for late consumers.";
     metrics.gauge("stream_kept_messages", help, messages)?;
@@ -173,8 +174,8 @@ fn encode_streams(metrics: &mut Writer<'_, '_>, streams: &[StreamMetrics]) -> fm
 
 fn encode_functions(metrics: &mut Writer<'_, '_>, functions: &[FunctionMetrics]) -> fmt::Result {
     let side = |it: &FunctionMetrics| match it.served {
-        Served::Here => "handler",
-        Served::Elsewhere => "caller",
+        FunctionRole::Handler => "handler",
+        FunctionRole::Caller => "caller",
     };
     let calls = functions
         .iter()
@@ -248,7 +249,7 @@ fn encode_groups(metrics: &mut Writer<'_, '_>, groups: &[GroupMetrics]) -> fmt::
     });
     let help = "1 for the reason why the group cannot serve on this node. Absent if it can.";
     metrics.gauge("group_unavailable", help, reasons)?;
-    let histograms: [OfGroup<&Durations>; 3] = [
+    let histograms: [OfGroup<&HistogramSnapshot>; 3] = [
         (
             "group_command",
             "How long commands of this node took until they were applied here.",
@@ -337,9 +338,9 @@ impl Writer<'_, '_> {
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (Labels<'l, N>, &'d Durations)>,
+        values: impl IntoIterator<Item = (Labels<'l, N>, &'d HistogramSnapshot)>,
     ) -> fmt::Result {
-        let write = |metric: &mut MetricEncoder<'_>, durations: &Durations| {
+        let write = |metric: &mut MetricEncoder<'_>, durations: &HistogramSnapshot| {
             let buckets = durations.buckets();
             let buckets: Vec<(f64, u64)> = buckets
                 .map(|(end, count)| (end.map_or(f64::INFINITY, |end| end.as_secs_f64()), count))

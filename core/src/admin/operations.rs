@@ -16,7 +16,8 @@ use smalti_consensus::keys::{AdminSession, MemberProof, OperatorKeys, OperatorPr
 use crate::connections::link::{Access, Link, Protocol};
 use crate::connections::{Connections, LinkError, Listener, Permit};
 use crate::groups::{
-    Backup, BackupError, GroupCredentials, Groups, Keyring, NotABackup, Operation, OperationRefused,
+    Backup, BackupError, GroupCredentials, Groups, InvalidBackup, Keyring, Operation,
+    OperationRefused,
 };
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
@@ -122,7 +123,7 @@ pub enum OperationError {
     Backup(#[from] BackupError),
     /// The node sends something else than a backup.
     #[error("what the node sends cannot be used: {0}")]
-    NotABackup(#[from] NotABackup),
+    InvalidBackup(#[from] InvalidBackup),
     /// The node cannot be asked, or does not answer. It may have done it.
     #[error(transparent)]
     Link(#[from] LinkError),
@@ -230,7 +231,7 @@ async fn obey(
                     _ = link.recv() => return Ok(()),
                 },
                 Err(OperationError::Link(error)) => return Err(error),
-                Err(error) => Err(BackupError::Unreadable(error.to_string())),
+                Err(error) => Err(BackupError::Undecodable(error.to_string())),
             };
             if let Err(error) = &end {
                 tracing::warn!(group = %name, %error, "failed to restore a backup");
@@ -316,7 +317,7 @@ async fn recv_parts(
             .await;
         match next.transpose()?.flatten() {
             Some(Message::Part(part)) if bytes.len() + part.len() > BACKUP_LEN_MAX => {
-                return Err(NotABackup::TooLong.into());
+                return Err(InvalidBackup::TooLong.into());
             }
             Some(Message::Part(part)) => {
                 bytes.extend_from_slice(&part);
@@ -326,7 +327,7 @@ async fn recv_parts(
                 end?;
                 return Ok(Backup::from_bytes(&bytes)?);
             }
-            Some(_) => return Err(NotABackup::Other.into()),
+            Some(_) => return Err(InvalidBackup::Other.into()),
             None => {
                 let peer = link.peer();
                 return Err(LinkError::Unanswered { peer }.into());

@@ -18,7 +18,7 @@ use super::member::State;
 use super::opened::{Committed, Opened};
 use super::view::View;
 use super::when::When;
-use crate::collections::kinds::{Batch, Results, Ticket};
+use crate::collections::kinds::{Batch, ResultIndex, Results};
 use crate::groups::{
     CommandError, DeleteError, Discarded, Executed, Generation, GroupEvent, GroupStatus,
     LeadershipPreference, OperationRefused, QueryError, Snapshot as _, TransferError,
@@ -139,7 +139,7 @@ impl<C: Collection> Reader<C> {
     ///
     /// # Errors
     /// Where it is of another collection, or this node's types cannot read it.
-    pub fn given_up(&self, discarded: &Discarded) -> Result<C, RestoreError> {
+    pub fn discarded_contents(&self, discarded: &Discarded) -> Result<C, RestoreError> {
         collection(&discarded.state::<State>()?.chunks(usize::MAX))
     }
 
@@ -150,7 +150,7 @@ impl<C: Collection> Reader<C> {
     /// [`Writer::recover`] has it go on without them. [`When::quorum_lost`] waits for this.
     #[must_use]
     pub fn missing_writers(&self) -> Option<Arc<[PeerId]>> {
-        self.status().stalled
+        self.status().quorum_lost
     }
 
     /// How this node has come from one generation of the collection to another, with the contents that were discarded: all changes
@@ -379,7 +379,7 @@ impl<C: Collection> Writer<C> {
 /// The result of the one operation that was committed, for which `ticket` stands.
 pub(super) fn only<C, R: DeserializeOwned>(
     committed: Committed,
-    ticket: &Ticket<R>,
+    ticket: &ResultIndex<R>,
 ) -> Written<C, R> {
     let Executed { version, output } = committed.map_err(WriteError::typed)?;
     let result = output.get(ticket);
@@ -390,7 +390,7 @@ pub(super) fn only<C, R: DeserializeOwned>(
 /// The same where the operation may have found something else than it expects.
 pub(super) fn exchanged<C, R: DeserializeOwned, F: DeserializeOwned>(
     committed: Committed,
-    ticket: &Ticket<Result<R, F>>,
+    ticket: &ResultIndex<Result<R, F>>,
 ) -> Exchanged<C, R, F> {
     let Executed { version, output } = only(committed, ticket)?;
     Ok(match output {

@@ -92,7 +92,7 @@ pub use view::View;
 pub use when::{Updated, When};
 
 pub use self::declare::{CollectionDef, CollectionReader, CollectionWriter};
-pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, Results, Set, Ticket, Vec};
+pub use self::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Results, Set, Vec};
 pub use crate::admin::reads::{JsonChange, JsonEvent, JsonReader};
 pub use crate::groups::{Condition, Executed, LeaveError};
 pub use crate::task::stopped::Stopped;

@@ -18,7 +18,7 @@ use smalti_collections::{
 use super::error::WriteError;
 use super::handle::Writer;
 use super::view::View;
-use crate::collections::kinds::{Batch, Cell, Map, Once, PriorityQueue, Set, Ticket, Vec};
+use crate::collections::kinds::{Batch, Cell, Map, Once, PriorityQueue, ResultIndex, Set, Vec};
 use crate::groups::CommandError;
 
 /// A batch is committed once its operations are so long.
@@ -82,7 +82,7 @@ impl<C: Collection> Writer<C> {
         &self,
         entries: List<E>,
         by: impl Fn(&E) -> Option<&Arc<Written>> + Send + Sync,
-        write: impl Fn(&mut Batch<C>, &E) -> Ticket<R> + Send + Sync,
+        write: impl Fn(&mut Batch<C>, &E) -> ResultIndex<R> + Send + Sync,
         mut told: impl FnMut(E, R) + Send,
     ) -> Result<(), WriteError<C>> {
         let mut entries = entries.into_iter().peekable();

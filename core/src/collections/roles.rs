@@ -62,7 +62,7 @@ macro_rules! operations {
         impl<$($generics)*> crate::collections::kinds::Batch<$collection> {
             $(
                 $(#[$doc])*
-                pub fn $name(&mut self, $($argument: $type),*) -> crate::collections::kinds::Ticket<$result> {
+                pub fn $name(&mut self, $($argument: $type),*) -> crate::collections::kinds::ResultIndex<$result> {
                     self.push(&$operation)
                 }
             )*

@@ -26,26 +26,26 @@ pub(crate) struct Detour {
 /// How a peer is reached that this node is connected with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum WayTo {
+pub enum PeerPath {
     /// Straight, at this address.
-    At(SocketAddr),
+    Direct(SocketAddr),
     /// Through a relay, until there is a straight way.
     Relayed,
 }
 
 impl Connections {
     /// How `peer` is reached; `None` where there is no connection.
-    pub(crate) fn way_to(&self, peer: PeerId) -> Option<WayTo> {
+    pub(crate) fn path_to(&self, peer: PeerId) -> Option<PeerPath> {
         let address = {
             let table = self.table();
             let mut of_peer = table.open.iter().filter(|((of, _), _)| *of == peer);
             of_peer.next()?.1.connection().remote_address()
         };
         if !is_made_up(&address) {
-            return Some(WayTo::At(address));
+            return Some(PeerPath::Direct(address));
         }
-        let straight = self.0.endpoint.ways()?.straight(address);
-        Some(straight.map_or(WayTo::Relayed, WayTo::At))
+        let straight = self.0.endpoint.relay_paths()?.direct_address(address);
+        Some(straight.map_or(PeerPath::Relayed, PeerPath::Direct))
     }
 
     /// Dials `peer` at its known addresses, and also at the first ones that become known meanwhile.

@@ -41,7 +41,7 @@ pub enum LinkError {
     Unproved,
     /// The peer is this node.
     #[error("the peer is this node itself")]
-    Oneself,
+    LocalPeer,
     /// The peer admits this node and closes the connection again, time after time.
     #[error("peer {peer} closes every connection right after admitting this node")]
     Unstable {
@@ -90,7 +90,7 @@ impl LinkError {
             Self::ShuttingDown => CloseCode::GRACEFUL_SHUTDOWN,
             Self::Dial(_)
             | Self::Unproved
-            | Self::Oneself
+            | Self::LocalPeer
             | Self::Unstable { .. }
             | Self::Unanswered { .. }
             | Self::Stream(_)

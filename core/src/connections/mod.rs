@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(crate) use address_book::AddressBook;
 pub(crate) use detour::Detour;
-pub use detour::WayTo;
+pub use detour::PeerPath;
 pub use error::LinkError;
 pub(crate) use handshake::LocalIdentity;
 use lease::Admitted;
@@ -232,7 +232,7 @@ impl Connections {
     pub(crate) async fn lease(&self, peer: PeerId, protocol: Alpn) -> Result<Lease, LinkError> {
         let key = (peer, protocol);
         if peer == self.0.local.peer {
-            return Err(LinkError::Oneself);
+            return Err(LinkError::LocalPeer);
         }
         for _ in 0..ATTEMPTS_MAX {
             let mut dialing = {

@@ -23,9 +23,9 @@ pub(crate) use predicate::{PeerPredicate, satisfies};
 pub use renewal::RenewalError;
 pub use smalti_base::wire::{HostAddr, PeerAddr};
 pub use smalti_discovery::{
-    BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryVersion, Event,
-    GroupInfo, PeerEntry, PeerInfo, Refusal, RequestError, SignedPeerEntry, Status, StreamInfo,
-    SyncFailure, VerifiedEntry,
+    BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryRefusal,
+    EntryVersion, Event, GroupInfo, PeerEntry, PeerInfo, RequestError, SignedPeerEntry, Status,
+    StreamInfo, SyncFailure, VerifiedEntry,
 };
 pub(crate) use worker::{Listeners, start};
 

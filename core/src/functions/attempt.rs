@@ -4,7 +4,7 @@ use bytes::Bytes;
 use smalti_base::id::Incarnation;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::{Datum, DecodeError};
-use smalti_messaging::functions::{Call, Message, PAYLOAD_LEN_MAX, Refusal, Types};
+use smalti_messaging::functions::{Call, CallRefusal, Message, PAYLOAD_LEN_MAX, Types};
 
 use super::call::Calls;
 use crate::connections::LinkError;
@@ -13,7 +13,7 @@ use crate::connections::link::{Link, LinkReceiver, LinkSender};
 /// The answer of a handler to a call.
 pub(super) enum Answer {
     /// It has not begun.
-    Refused(Refusal),
+    Refused(CallRefusal),
     /// A reply, and whether more may follow.
     Reply(Bytes, bool),
     /// The application's error, after which nothing follows.

@@ -8,7 +8,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::{
-    CALL_LEN_MAX, Call, FUNCTIONS_ALPN, Message, PAYLOAD_LEN_MAX, Refusal,
+    CALL_LEN_MAX, Call, CallRefusal, FUNCTIONS_ALPN, Message, PAYLOAD_LEN_MAX,
 };
 
 use super::error::payload;
@@ -50,14 +50,14 @@ pub(super) struct Incoming {
 
 impl Incoming {
     /// Notifies the caller that the function has not run.
-    pub(super) async fn refuse(self, refusal: Refusal, tasks: &Tasks) {
+    pub(super) async fn refuse(self, refusal: CallRefusal, tasks: &Tasks) {
         // Stop the caller from sending the rest of its request.
         drop(self.receiver);
         refuse(self.sender, refusal, tasks).await;
     }
 }
 
-pub(super) async fn refuse(mut sender: LinkSender<Calls>, refusal: Refusal, tasks: &Tasks) {
+pub(super) async fn refuse(mut sender: LinkSender<Calls>, refusal: CallRefusal, tasks: &Tasks) {
     let refused = Message::Refused(refusal);
     // If the refusal is lost, the caller times out.
     if let Some(Ok(())) = tasks

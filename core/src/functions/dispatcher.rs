@@ -28,9 +28,9 @@ type Done<R> = Arc<dyn Fn(R) + Send + Sync>;
 type Undone<Q, E> = Arc<dyn Fn(Q, CallError<E>) + Send + Sync>;
 
 /// Hands out jobs to the nodes that serve a function. Each job goes to one worker that has room. If that worker is lost and may have begun the job, an idempotent function's job goes to another worker.
-/// Any other job is [given back](DispatcherBuilder::on_undone). The dispatcher is a [`Sink`]: sending waits while the most jobs that are allowed are under way, so busy workers slow down the sender.
+/// Any other job is [given back](DispatcherBuilder::on_failed). The dispatcher is a [`Sink`]: sending waits while the most jobs that are allowed are under way, so busy workers slow down the sender.
 ///
-/// Jobs are in this node's memory until they are done. Closing completes when all are. A job that no worker takes is tried for 24 h, and is then [undone](DispatcherBuilder::on_undone). Where the dispatcher is dropped they go on, for as long as the node runs. Jobs that have to outlive the node
+/// Jobs are in this node's memory until they are done. Closing completes when all are. A job that no worker takes is tried for 24 h, and is then [undone](DispatcherBuilder::on_failed). Where the dispatcher is dropped they go on, for as long as the node runs. Jobs that have to outlive the node
 /// belong into a [`PriorityQueue`](crate::collections::PriorityQueue).
 pub struct Dispatcher<Q, R, E> {
     caller: Caller<Q, R, E>,
@@ -135,6 +135,12 @@ pub struct DispatcherBuilder<Q, R, E> {
     undone: Undone<Q, E>,
 }
 
+impl<Q, R, E> fmt::Debug for DispatcherBuilder<Q, R, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DispatcherBuilder").finish_non_exhaustive()
+    }
+}
+
 impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     /// Returns a builder for a [`Dispatcher`], which distributes calls to the handlers as jobs.
     pub fn dispatcher(self) -> DispatcherBuilder<Q, R, E>
@@ -170,7 +176,7 @@ impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
 
     /// Gives back a job that is not done: since the function fails, or since its worker was lost and may have begun it, where the function is not declared idempotent.
     /// Default: that is logged.
-    pub fn on_undone(mut self, undone: impl Fn(Q, CallError<E>) + Send + Sync + 'static) -> Self {
+    pub fn on_failed(mut self, undone: impl Fn(Q, CallError<E>) + Send + Sync + 'static) -> Self {
         self.undone = Arc::new(undone);
         self
     }

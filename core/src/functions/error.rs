@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use smalti_base::id::{Digest, FunctionId};
 use smalti_base::text;
 use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
-use smalti_messaging::functions::{FUNCTIONS_MAX, PAYLOAD_LEN_MAX, Refusal};
+use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, PAYLOAD_LEN_MAX};
 
 /// The error of a function that has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub enum CallError<E> {
     /// with a valid ticket count. The function has not run.
     Unavailable,
     /// All handlers that there are refuse the call. It has not run.
-    Rejected(Refusal),
+    Rejected(CallRefusal),
     /// All handlers had as much to do as they may until the time was over. It has not run.
     Busy,
     /// The time was over while a handler had the call. It may have run, and its handler was told to give it up.

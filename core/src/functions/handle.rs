@@ -9,7 +9,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::outcomes::{KEPT_FOR, Outcomes};
-use smalti_messaging::functions::{FUNCTIONS_MAX, Message, Offered, Refusal};
+use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, Message, Offered};
 use tokio_util::sync::CancellationToken;
 
 use super::call::{Awaited, Calls, Incoming, Serve};
@@ -235,7 +235,7 @@ impl Functions {
             Some(server) => server.serve(incoming).await,
             None => {
                 incoming
-                    .refuse(Refusal::UnknownFunction, &self.0.tasks)
+                    .refuse(CallRefusal::UnknownFunction, &self.0.tasks)
                     .await;
             }
         }

@@ -29,6 +29,12 @@ pub struct Handler {
     counters: Arc<Counters>,
 }
 
+impl std::fmt::Debug for Handler {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Handler").finish_non_exhaustive()
+    }
+}
+
 impl Handler {
     /// The function.
     #[must_use]
@@ -70,6 +76,12 @@ pub struct HandlerBuilder<Q, R, E> {
     types: PhantomData<fn(Q) -> (R, E)>,
 }
 
+impl<Q, R, E> std::fmt::Debug for HandlerBuilder<Q, R, E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HandlerBuilder").finish_non_exhaustive()
+    }
+}
+
 impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     fn new(functions: Functions, function: FunctionId) -> Self {
         Self {
@@ -85,7 +97,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     ///
     /// If the caller's ticket expires during a call, the function's future is dropped and the call
     /// fails with [`CallerTicketExpired`](super::CallError::CallerTicketExpired). A function that
-    /// runs [to the end](Self::to_the_end) continues, but its replies are not sent.
+    /// runs [to the end](Self::run_to_completion) continues, but its replies are not sent.
     pub fn require_ticket(mut self, validator: impl TicketValidator) -> Self {
         self.validators.push(validator);
         self
@@ -105,7 +117,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
 
     /// Lets calls run to their end, also where the caller has given up or is gone. By default their future is dropped then, at the next point where it waits. Calls with a key
     /// always run to their end, so that a repetition finds it.
-    pub const fn to_the_end(mut self) -> Self {
+    pub const fn run_to_completion(mut self) -> Self {
         self.settings.runs_to_end = true;
         self
     }

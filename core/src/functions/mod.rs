@@ -36,7 +36,7 @@ pub use handle::Functions;
 pub(crate) use handle::{Foundation, start};
 pub use handler::{Handler, HandlerBuilder};
 pub use serving::CallContext;
-pub use smalti_messaging::functions::{Key, PAYLOAD_LEN_MAX, Refusal};
+pub use smalti_messaging::functions::{CallRefusal, Key, PAYLOAD_LEN_MAX};
 pub use stats::HandlerStats;
 
 pub use crate::admin::inspection::FunctionReport;

@@ -18,7 +18,7 @@ use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::outcomes::{Known, Outcomes};
 use smalti_messaging::functions::{
-    Call, Described, Key, Message, PAYLOAD_LEN_MAX, Refusal, Repeats, Types,
+    Call, CallRefusal, Described, Key, Message, PAYLOAD_LEN_MAX, Repeats, Types,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -28,7 +28,7 @@ use super::handle::Functions;
 use super::stats::Counters;
 use crate::connections::Permit;
 use crate::connections::link::{LinkReceiver, LinkSender};
-use crate::meters::{FunctionMeter, Served};
+use crate::meters::{FunctionMeter, FunctionRole};
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
 use crate::tickets::{Gate, while_admitted};
@@ -57,7 +57,7 @@ pub struct CallContext {
     pub caller: PeerId,
     /// The time at which the call times out, on this node's [clock](crate::Network::clock). The
     /// function's future is dropped then, unless it runs
-    /// [to the end](super::HandlerBuilder::to_the_end).
+    /// [to the end](super::HandlerBuilder::run_to_completion).
     pub deadline: Instant,
     /// The number of earlier attempts that were lost after a handler may have started them. Refused
     /// attempts do not count.
@@ -155,7 +155,7 @@ where
             meter: functions
                 .0
                 .meters
-                .open((function, Served::Here), &function.label()),
+                .open((function, FunctionRole::Handler), &function.label()),
             counters: Arc::default(),
             request: PhantomData,
         })
@@ -228,23 +228,23 @@ where
         call: &Call,
         receiver: &mut LinkReceiver<Calls>,
         permit: &mut Option<Permit>,
-    ) -> Result<Option<(Q, Room)>, Refusal> {
+    ) -> Result<Option<(Q, Room)>, CallRefusal> {
         self.authorize(&caller, call.tickets).await?;
         if call.key.is_some() && self.settings.gives_many {
-            return Err(Refusal::KeyRefused);
+            return Err(CallRefusal::KeyRefused);
         }
         // Safety: the encoding has no names in it, so that a request of other types could be read as something else.
         if call.schema != self.schema && call.request.is_none() {
-            return Err(Refusal::Undescribed);
+            return Err(CallRefusal::SchemaRequired);
         }
         let place = self.places.clone().try_acquire_owned();
-        let place = place.map_err(|_| Refusal::Busy)?;
+        let place = place.map_err(|_| CallRefusal::Busy)?;
         let len = (call.len as usize).min(PAYLOAD_LEN_MAX);
         let held = len + call.request.as_ref().map_or(0, Described::len);
         // Each call counts for something, however short its request is.
         let kib = u32::try_from(held / 1_024 + 1).unwrap_or(u32::MAX);
         let held = self.requests.clone().try_acquire_many_owned(kib);
-        let held = held.map_err(|_| Refusal::Busy)?;
+        let held = held.map_err(|_| CallRefusal::Busy)?;
         *permit = None;
         // All of it is taken in before the call waits for its turn: what lies unread on a connection keeps others from sending theirs.
         let reading = receiver.recv_payload(len);
@@ -254,7 +254,7 @@ where
         let Some(Ok(Some(bytes))) = read_in.await else {
             return Ok(None);
         };
-        let request = read::<Q>(call, bytes).map_err(Refusal::Unreadable)?;
+        let request = read::<Q>(call, bytes).map_err(CallRefusal::IncompatibleSchema)?;
         let running = self.running.clone().acquire_owned().await;
         let running = running.expect("nobody closes it");
         // Its ticket may have expired while it has waited.
@@ -270,7 +270,7 @@ where
         &self,
         caller: &PeerId,
         tickets: Option<EntryVersion>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CallRefusal> {
         let Some(gate) = &self.gate else {
             return Ok(());
         };
@@ -281,8 +281,8 @@ where
             .await
         {
             Some(true) => Ok(()),
-            Some(false) => Err(Refusal::Rejected),
-            None => Err(Refusal::Busy),
+            Some(false) => Err(CallRefusal::Rejected),
+            None => Err(CallRefusal::Busy),
         }
     }
 
@@ -433,7 +433,7 @@ where
         let mut awaited = match known {
             Known::Forgotten => {
                 drop((request, place, running));
-                return refuse(sender, Refusal::Forgotten, &self.tasks).await;
+                return refuse(sender, CallRefusal::Forgotten, &self.tasks).await;
             }
             Known::Begun(awaited) => {
                 drop((request, running));
@@ -533,8 +533,8 @@ fn read<Q: Datum>(call: &Call, bytes: Bytes) -> Result<Q, Difference> {
         let known = call.request.as_ref().and_then(Described::difference::<Q>);
         let unreadable = || Difference {
             path: "request".to_owned(),
-            there: error.to_string(),
-            here: "a type that cannot read it".to_owned(),
+            remote: error.to_string(),
+            local: "a type that cannot read it".to_owned(),
         };
         known.unwrap_or_else(unreadable).shortened()
     })

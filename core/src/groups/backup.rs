@@ -101,7 +101,7 @@ impl Backup {
 
     /// When it was taken, by the clock of the node.
     #[must_use]
-    pub const fn taken(&self) -> WallTime {
+    pub const fn created_at(&self) -> WallTime {
         self.about.taken
     }
 
@@ -120,15 +120,15 @@ impl Backup {
     /// The backup that a file holds.
     ///
     /// # Errors
-    /// [`NotABackup`].
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, NotABackup> {
-        let rest = bytes.strip_prefix(MAGIC).ok_or(NotABackup::Other)?;
+    /// [`InvalidBackup`].
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidBackup> {
+        let rest = bytes.strip_prefix(MAGIC).ok_or(InvalidBackup::Other)?;
         let len = rest.len().checked_sub(DIGEST_LEN);
-        let (encoded, digest) = rest.split_at(len.ok_or(NotABackup::Damaged)?);
+        let (encoded, digest) = rest.split_at(len.ok_or(InvalidBackup::Damaged)?);
         if Digest::of("smalti backup", &[encoded]).as_bytes() != digest {
-            return Err(NotABackup::Damaged);
+            return Err(InvalidBackup::Damaged);
         }
-        let (about, state) = wire::decode(encoded).map_err(|_| NotABackup::Damaged)?;
+        let (about, state) = wire::decode(encoded).map_err(|_| InvalidBackup::Damaged)?;
         Ok(Self { about, state })
     }
 }
@@ -146,7 +146,7 @@ impl fmt::Debug for Backup {
 /// Bytes that hold no backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum NotABackup {
+pub enum InvalidBackup {
     /// They are something else.
     #[error("it is no backup, or one of a later version of Smalti")]
     Other,
@@ -173,10 +173,10 @@ pub enum BackupError {
     Unavailable(#[serde(deserialize_with = "text::deserialize")] String),
     /// The backup is of a group with another state machine. Nothing was changed.
     #[error("the backup is of a group that holds something else: their state machines differ")]
-    OtherMachine,
+    StateMachineMismatch,
     /// The state cannot be read back from the backup. Nothing was changed.
     #[error("the state cannot be read back from the backup: {0}")]
-    Unreadable(#[serde(deserialize_with = "text::deserialize")] String),
+    Undecodable(#[serde(deserialize_with = "text::deserialize")] String),
     /// Somebody else puts a backup back, or the node was cut off for long. Nothing was changed.
     #[error("it was interrupted, and nothing was changed: try again")]
     Interrupted,
@@ -219,7 +219,7 @@ impl Groups {
         let chunks = run_blocking(&**self.0.tasks.runtime(), "take a backup", move || {
             frozen.chunks(CHUNK_LEN)
         });
-        let unreadable = || BackupError::Unreadable("the node's log says why".to_owned());
+        let unreadable = || BackupError::Undecodable("the node's log says why".to_owned());
         let state = Replaced {
             state: chunks.await.flatten().ok_or_else(unreadable)?,
             version: version.ok_or(BackupError::NotAMember)?,
@@ -249,10 +249,10 @@ impl Groups {
         // Members that cannot read it would stop.
         self.ask(group, Consistency::Weak, move |(ours, _)| {
             if ours.signature() != machine {
-                return Err(BackupError::OtherMachine);
+                return Err(BackupError::StateMachineMismatch);
             }
             let readable = ours.can_put_back(&state);
-            readable.map_err(|RestoreError(why)| BackupError::Unreadable(text::escape(&why)))
+            readable.map_err(|RestoreError(why)| BackupError::Undecodable(text::escape(&why)))
         })
         .await?;
         // If the group exists, the steps wait until the node has joined it.
@@ -353,7 +353,7 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
             Some(Ok((version, output))) => match wire::decode(output) {
                 Ok(RestoreOutcome::Done) => Ok(version),
                 Ok(RestoreOutcome::Interrupted) => Err(BackupError::Interrupted),
-                Ok(RestoreOutcome::Refused(why)) => Err(BackupError::Unreadable(why)),
+                Ok(RestoreOutcome::Refused(why)) => Err(BackupError::Undecodable(why)),
                 Err(_) => Err(BackupError::Unknown),
             },
             Some(Err(Outcome::GivenUp)) => {
@@ -415,7 +415,7 @@ mod tests {
         let words = runtime.run(words).unwrap();
         let other = groups.joined().into_iter().find(|it| *it != group).unwrap();
         let refused = runtime.run(groups.restore(other, &backup));
-        assert_eq!(refused, Err(BackupError::OtherMachine));
+        assert_eq!(refused, Err(BackupError::StateMachineMismatch));
         // The same kind, with other types of elements.
         let names =
             Map::<String, String>::builder(&network, StoreId::from("names")).online_writer();
@@ -424,7 +424,7 @@ mod tests {
         let other = groups.joined().into_iter().find(|it| !known.contains(it));
         let refused = runtime.run(groups.restore(other.unwrap(), &backup));
         assert!(
-            matches!(refused, Err(BackupError::Unreadable(_))),
+            matches!(refused, Err(BackupError::Undecodable(_))),
             "{refused:?}"
         );
         assert!(words.is_empty() && names.is_empty());

@@ -27,6 +27,12 @@ pub struct GroupBuilder<M: StateMachine> {
     machine: M,
 }
 
+impl<M: StateMachine> std::fmt::Debug for GroupBuilder<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GroupBuilder").finish_non_exhaustive()
+    }
+}
+
 impl Groups {
     /// Returns a builder that joins the group identified by `key`.
     ///

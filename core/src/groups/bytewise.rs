@@ -234,7 +234,7 @@ impl<M: StateMachine> Bytewise for Typed<M> {
 
     fn refusal(&self) -> Option<Stopped> {
         match &self.unreadable {
-            Some(difference) => Some(Stopped::Unreadable(difference.clone())),
+            Some(difference) => Some(Stopped::IncompatibleSchema(difference.clone())),
             None => self.machine.refusal().map(Stopped::Refused),
         }
     }

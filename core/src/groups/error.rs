@@ -43,7 +43,7 @@ pub enum JoinError {
     #[error(
         "the data directory has group {}, and the node is to keep it in memory now: join it with Storage::Durable as before", .0.short()
     )]
-    StoredBefore(GroupId),
+    StorageMismatch(GroupId),
     /// The store gave back something that cannot be used, or nothing.
     #[error("the store of group {}: {error}", .group.short())]
     Storage {
@@ -119,7 +119,7 @@ impl From<StopReason> for Stopped {
             StopReason::ShutDown => Self::ShutDown,
             StopReason::Storage(error) => Self::Storage(error),
             StopReason::Snapshot(why) => Self::Snapshot(why),
-            StopReason::Differs(difference) => Self::Differs(difference),
+            StopReason::Differs(difference) => Self::Incompatible(difference),
             StopReason::Diverged(index) => Self::Diverged(index),
         }
     }
@@ -139,12 +139,12 @@ pub enum CommandError<C> {
     },
     /// A voter has another version of the application, to which the command would mean less or nothing. Not applied. It can be
     /// executed once that node is upgraded.
-    Unreadable {
+    IncompatibleSchema {
         /// The command.
         command: C,
         /// The voter.
         peer: PeerId,
-        /// What it cannot read; `there` is what it has.
+        /// What it cannot read; `remote` is what it has.
         difference: Box<schema::Difference>,
     },
     /// It is longer than 8 MiB when encoded. Not applied.
@@ -206,7 +206,7 @@ impl<C> CommandError<C> {
     pub fn into_command(self) -> Option<C> {
         match self {
             Self::Unencodable { command, .. }
-            | Self::Unreadable { command, .. }
+            | Self::IncompatibleSchema { command, .. }
             | Self::TooLong { command, .. }
             | Self::Busy(command)
             | Self::ReadOnly(command)
@@ -241,11 +241,11 @@ impl<C> CommandError<C> {
                 command: change(command),
                 error,
             },
-            Self::Unreadable {
+            Self::IncompatibleSchema {
                 command,
                 peer,
                 difference,
-            } => CommandError::Unreadable {
+            } => CommandError::IncompatibleSchema {
                 command: change(command),
                 peer,
                 difference,
@@ -287,7 +287,7 @@ impl<C> fmt::Display for CommandError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unencodable { error, .. } => write!(f, "the command cannot be encoded: {error}"),
-            Self::Unreadable {
+            Self::IncompatibleSchema {
                 peer, difference, ..
             } => write!(
                 f,
@@ -339,7 +339,7 @@ impl<C> fmt::Debug for CommandError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match self {
             Self::Unencodable { .. } => "Unencodable",
-            Self::Unreadable { .. } => "Unreadable",
+            Self::IncompatibleSchema { .. } => "Unreadable",
             Self::TooLong { .. } => "TooLong",
             Self::Busy(_) => "Busy",
             Self::NotLeader(_) => "NotLeader",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_consensus as consensus;
-use smalti_consensus::bonds::Refusal;
+use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::{Difference, Generation, Index, Position, RestoreError, Version};
 
 use super::error::Stopped;
@@ -24,7 +24,7 @@ pub enum GroupEvent {
     /// There is no bond with it any more.
     Unbonded(PeerId),
     /// A peer that names the group in the catalog is not bonded.
-    Refused(PeerId, Refusal),
+    Refused(PeerId, BondRefusal),
     /// The node belongs to this generation of the group now.
     Joined(Generation),
     /// The node has left a generation that was deleted while the node was down, or that has lost
@@ -46,7 +46,7 @@ pub enum GroupEvent {
     /// The group has lost its quorum: so many voters are silent that nobody can be elected, and it is not
     /// proved that they are gone for good. It goes on when they come back, or when an operator
     /// calls [`Group::recover`](super::Group::recover).
-    Stalled {
+    QuorumLost {
         /// The generation of the group that the node belongs to.
         generation: Generation,
         /// The peers that are waited for. Empty where nobody that is left has a log to know that
@@ -60,7 +60,7 @@ pub enum GroupEvent {
     Recovered(Arc<Recovery>),
     /// A peer that knows the group's key has an incompatible option, so the two nodes ignore each
     /// other in this group.
-    Differs(PeerId, Difference),
+    Incompatible(PeerId, Difference),
     /// A member holds something else than this node does, though both have applied the same entries up to this one. No majority of
     /// voters is known to hold what one of them does: then that one would stop. Look for what differs between the two: memory, disk,
     /// version.
@@ -79,12 +79,12 @@ impl GroupEvent {
             consensus::Event::Restored(index) => Self::Restored(index),
             consensus::Event::Voting(votes) => Self::Voting(votes),
             consensus::Event::Discarded(it) => Self::Discarded(Arc::new((*it).into())),
-            consensus::Event::Stalled(stalled) => Self::Stalled {
+            consensus::Event::Stalled(stalled) => Self::QuorumLost {
                 generation: stalled.generation,
                 missing: stalled.missing.iter().map(|it| it.peer).collect(),
             },
             consensus::Event::Recovered(it) => Self::Recovered(Arc::new((*it).into())),
-            consensus::Event::Differs(peer, difference) => Self::Differs(peer, difference),
+            consensus::Event::Differs(peer, difference) => Self::Incompatible(peer, difference),
             consensus::Event::Diverged(peer, index) => Self::Diverged(peer, index),
             consensus::Event::Committed(_)
             | consensus::Event::LeaveRefused(_)
@@ -105,7 +105,7 @@ pub struct Discarded {
     pub commands: u64,
     /// Commands that were applied in that generation in all: more than the state holds where this
     /// node was told of the end before it had applied everything.
-    pub commands_in_all: u64,
+    pub total_commands: u64,
     chunks: Vec<Bytes>,
 }
 
@@ -130,7 +130,7 @@ impl From<consensus::Discarded> for Discarded {
             version: discarded.version,
             into: discarded.into,
             commands: discarded.commands,
-            commands_in_all: discarded.commands_in_all,
+            total_commands: discarded.total_commands,
             chunks: discarded.state,
         }
     }

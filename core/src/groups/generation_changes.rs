@@ -70,7 +70,7 @@ mod tests {
             },
             into: generation(n + 1),
             commands: 0,
-            commands_in_all: 0,
+            total_commands: 0,
             state: Vec::new(),
         })))
     }

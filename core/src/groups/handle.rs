@@ -123,7 +123,7 @@ impl<M: StateMachine> Group<M> {
     /// written in others.
     ///
     /// # Errors
-    /// [`CommandError::Unreadable`].
+    /// [`CommandError::IncompatibleSchema`].
     pub(crate) fn judge<'a>(
         &self,
         schema: &Schema,
@@ -371,7 +371,7 @@ impl<M: StateMachine> Group<M> {
         result.await.unwrap_or(Err(TransferError::Stopped))
     }
 
-    /// Has a group that [has lost its quorum](GroupEvent::Stalled) go on from what is left, without proof
+    /// Has a group that [has lost its quorum](GroupEvent::QuorumLost) go on from what is left, without proof
     /// that the others are gone: in another generation, from the best log of the members that this
     /// node has a bond with. What only the others have is lost, and where they are alive and
     /// together a majority there are two generations. The recovered one has the higher epoch, so it

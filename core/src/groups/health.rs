@@ -60,7 +60,7 @@ impl Unavailable {
         if let Some(duration) = disk_stall {
             return Some(Self::DiskStalled(duration));
         }
-        if let Some(unreachable) = &status.stalled {
+        if let Some(unreachable) = &status.quorum_lost {
             return Some(Self::QuorumLost(unreachable.clone()));
         }
         if let Some(conflict) = status.conflict.filter(|_| status.is_sealed()) {
@@ -174,7 +174,7 @@ mod tests {
         let reason = Unavailable::of(&status, Some(stall));
         assert_eq!(reason, Some(Unavailable::DiskStalled(stall)));
 
-        status.stalled = Some([peer].into());
+        status.quorum_lost = Some([peer].into());
         check(&status, Some("quorum_lost"), false);
     }
 }

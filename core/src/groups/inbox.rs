@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
-use smalti_consensus::bonds::Refusal;
+use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::creation::GroupOutput;
 use smalti_consensus::{
     Commands, Generation, LeadershipPreference, LeaveRefusal, StorageError, Term, WriteId,
@@ -37,7 +37,7 @@ pub(super) enum Event {
     },
     Unbonded(PeerId),
     Heard(PeerId, bool),
-    Refused(PeerId, Refusal),
+    Refused(PeerId, BondRefusal),
     Message {
         peer: PeerId,
         may_write: bool,
@@ -152,7 +152,7 @@ impl Inbox for Mailbox {
         self.push(Event::Heard(peer, is_heard));
     }
 
-    fn refused(&self, peer: PeerId, why: Refusal) {
+    fn refused(&self, peer: PeerId, why: BondRefusal) {
         self.push(Event::Refused(peer, why));
     }
 

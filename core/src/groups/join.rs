@@ -33,7 +33,7 @@ use crate::tickets::{Gate, Validators};
 use crate::watch;
 
 /// Where a group keeps what it must not forget. All members use the same kind: a node with another one takes no part, and
-/// [says so](super::Waiting::Differs).
+/// [says so](super::Waiting::Incompatible).
 ///
 /// There is no store to be written for it: what has to be on disk before what is part of consensus,
 /// so the node keeps the log itself, in either kind.
@@ -341,7 +341,7 @@ impl Joining {
         match store.open(group, done).await {
             Ok((store, recovered)) if is_durable => Ok((Some(store), recovered)),
             // In memory the node would begin without what it has promised and acknowledged.
-            Ok((_, Some(_))) => Err(JoinError::StoredBefore(group)),
+            Ok((_, Some(_))) => Err(JoinError::StorageMismatch(group)),
             Ok((_, None)) => Ok((None, None)),
             Err(error) => Err(JoinError::Storage { group, error }),
         }

@@ -102,7 +102,7 @@ impl GroupLog {
             let voters = names(after.voters.iter().copied());
             tracing::info!(%group, %voters, "voters changed");
         }
-        if let Some(missing) = after.stalled.as_ref().filter(|_| !self.is_quorum_lost) {
+        if let Some(missing) = after.quorum_lost.as_ref().filter(|_| !self.is_quorum_lost) {
             self.is_quorum_lost = true;
             let unreachable = names(missing.iter().copied());
             tracing::warn!(%group, %unreachable, "quorum lost");

@@ -64,7 +64,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The type may change from one version of the application to the next, while members of both are in the group. Commands
     /// are read by the names of fields and variants, as serde reads JSON. A command that would mean less to a voter of the other
-    /// version is [refused](super::CommandError::Unreadable) before it is sent, so that new ones can be used once all voters
+    /// version is [refused](super::CommandError::IncompatibleSchema) before it is sent, so that new ones can be used once all voters
     /// know them.
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// What the caller of a command is given. It is kept, encoded, until the caller has it.
@@ -93,7 +93,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The signature is not part of the group id, which is derived from the group's keys. A node
     /// whose signature differs from the group's does not form a second group. It stays offline,
-    /// reports [`Waiting::Differs`](super::Waiting::Differs), and does not restore the group's
+    /// reports [`Waiting::Incompatible`](super::Waiting::Incompatible), and does not restore the group's
     /// stored state. Joining twice with one key on the same node fails with
     /// [`JoinError::AlreadyJoined`](super::JoinError::AlreadyJoined). Use a separate
     /// [`GroupKey`](crate::GroupKey) for each state machine.

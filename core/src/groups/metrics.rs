@@ -6,7 +6,7 @@ use smalti_base::id::GroupId;
 
 use super::health::Unavailable;
 use super::view::GroupStatus;
-use crate::meters::Durations;
+use crate::meters::HistogramSnapshot;
 
 /// How a node stands in one of its groups, and what it has measured there.
 #[derive(Clone, Debug)]
@@ -21,9 +21,9 @@ pub struct GroupMetrics {
     /// Why the group cannot serve on this node, or `None` if it can.
     pub unavailable: Option<Unavailable>,
     /// How long commands of this node took, from when they were sent until they were applied here.
-    pub commands: Durations,
+    pub commands: HistogramSnapshot,
     /// How long strong reads of this node took.
-    pub strong_reads: Durations,
+    pub strong_reads: HistogramSnapshot,
     /// How long this node knew of no leader, each time that there was none.
-    pub elections: Durations,
+    pub elections: HistogramSnapshot,
 }

@@ -65,7 +65,7 @@ mod worker;
 
 pub use authorization::GroupCredentials;
 pub(crate) use authorization::Keyring;
-pub use backup::{Backup, BackupError, NotABackup};
+pub use backup::{Backup, BackupError, InvalidBackup};
 pub(crate) use builder::COMMAND_TIMEOUT;
 pub use builder::GroupBuilder;
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
@@ -84,7 +84,7 @@ pub use registry::Groups;
 pub(crate) use registry::{Foundation, start};
 pub(crate) use skipped::SkippedEntries;
 pub use smalti_consensus::bonds::{
-    BondInfo, BondState, Config as BondsConfig, ConfigError as BondsConfigError, Refusal,
+    BondInfo, BondRefusal, BondState, Config as BondsConfig, ConfigError as BondsConfigError,
 };
 pub use smalti_consensus::creation::Waiting;
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteKeyMismatch, WriteVerifier};

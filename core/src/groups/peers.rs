@@ -13,7 +13,7 @@ pub(super) fn changes(earlier: &Catalog, now: &Catalog) -> Vec<(PeerId, BTreeSet
         let (before, after) = (earlier.get(&peer), now.get(&peer));
         let in_groups = |entry: Option<&PeerEntry>| entry.is_some_and(|e| !e.groups().is_empty());
         let says_the_same = match (before, after) {
-            (Some(before), Some(after)) => after.says_the_same_as(before),
+            (Some(before), Some(after)) => after.has_same_content(before),
             (before, after) => before.is_none() && after.is_none(),
         };
         if !says_the_same && (in_groups(before) || in_groups(after)) {

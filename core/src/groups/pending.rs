@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use super::bytewise::Answer;
 use super::calls::{Ended, Outcomes};
-use super::commands::{Unsuitable, Writer};
+use super::commands::{Incompatible, Writer};
 use super::error::CommandError;
 use super::machine::StateMachine;
 use super::membership::{BUDGET, Membership};
@@ -61,11 +61,11 @@ impl<O> From<Executed<O>> for Version {
 type ExecutedOr<M> =
     Result<Executed<<M as StateMachine>::Output>, CommandError<<M as StateMachine>::Command>>;
 
-impl From<Unsuitable> for CommandError<()> {
-    fn from(unsuitable: Unsuitable) -> Self {
+impl From<Incompatible> for CommandError<()> {
+    fn from(unsuitable: Incompatible) -> Self {
         match unsuitable {
-            Unsuitable::Unencodable(error) => Self::Unencodable { command: (), error },
-            Unsuitable::For(peer, difference) => Self::Unreadable {
+            Incompatible::Unencodable(error) => Self::Unencodable { command: (), error },
+            Incompatible::For(peer, difference) => Self::IncompatibleSchema {
                 command: (),
                 peer,
                 difference,
@@ -154,6 +154,12 @@ pub struct Pending<M: StateMachine> {
     group: Arc<Membership>,
 }
 
+impl<M: StateMachine> std::fmt::Debug for Pending<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Pending").finish_non_exhaustive()
+    }
+}
+
 // Nothing in it is pinned.
 impl<M: StateMachine> Unpin for Pending<M> {}
 
@@ -208,6 +214,12 @@ pub struct PendingMany<M: StateMachine> {
     requests: VecDeque<Sent<M>>,
     results: Vec<ExecutedOr<M>>,
     group: Arc<Membership>,
+}
+
+impl<M: StateMachine> std::fmt::Debug for PendingMany<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PendingMany").finish_non_exhaustive()
+    }
 }
 
 /// Commands that are handed over together.

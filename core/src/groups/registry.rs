@@ -185,7 +185,7 @@ impl Groups {
             Some(Waiting::Members { members, .. }) if !members.is_empty() => {
                 Err(OperationRefused::Exists)
             }
-            Some(Waiting::Differs(..) | Waiting::Attempt(_)) => Err(OperationRefused::Exists),
+            Some(Waiting::Incompatible(..) | Waiting::Attempt(_)) => Err(OperationRefused::Exists),
             None | Some(Waiting::Searching | Waiting::Ticket) => Err(OperationRefused::NotWaiting),
             Some(_) => {
                 self.0
@@ -290,7 +290,7 @@ impl Groups {
             Operation::TransferLeadership | Operation::Remove(_) => {
                 return Err(OperationRefused::NotTheLeader);
             }
-            Operation::Recover if status.stalled.is_some() => Event::Recover,
+            Operation::Recover if status.quorum_lost.is_some() => Event::Recover,
             Operation::Recover => return Err(OperationRefused::HasQuorum),
             Operation::Resolve(keep) => {
                 status.check_resolve(keep, joined.keyring.may_write())?;

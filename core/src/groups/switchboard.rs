@@ -18,7 +18,7 @@ use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 use smalti_base::{Machine, wire};
 use smalti_consensus::bonds::{
-    BondInfo, Bonds, Event, GROUPS_EXPORTER_LABEL, Input, LinkId, Output, Refusal, Stats,
+    BondInfo, BondRefusal, Bonds, Event, GROUPS_EXPORTER_LABEL, Input, LinkId, Output, Stats,
 };
 use smalti_consensus::group::{Former, Reply};
 use smalti_consensus::keys::{GroupKey, WriteAccess};
@@ -60,7 +60,7 @@ pub(super) trait Inbox: Send + Sync + 'static {
     /// `peer`, which is bonded, and may write or not, says something.
     fn message(&self, peer: PeerId, may_write: bool, payload: Bytes);
     /// No bond with `peer` comes about, for now at least.
-    fn refused(&self, peer: PeerId, why: Refusal);
+    fn refused(&self, peer: PeerId, why: BondRefusal);
 }
 
 /// What a group says to a member.

@@ -39,7 +39,7 @@ pub struct GroupStatus {
     /// Where its log ends.
     pub last: Position,
     /// The lowest index of which its log has the entry. What is below is part of its snapshot.
-    pub kept_from: Index,
+    pub first_retained: Index,
     /// How far it knows the log to be committed.
     pub committed: Index,
     /// How far its state machine has come.
@@ -60,8 +60,8 @@ pub struct GroupStatus {
     pub generation_changes: u64,
     /// The release of the rules by which the group applies its log. A new one is in force once all members run a version of Smalti that knows it.
     pub release: u16,
-    /// The peers that are waited for, where the group [has lost its quorum](super::GroupEvent::Stalled).
-    pub stalled: Option<Arc<[PeerId]>>,
+    /// The peers that are waited for, where the group [has lost its quorum](super::GroupEvent::QuorumLost).
+    pub quorum_lost: Option<Arc<[PeerId]>>,
     /// The conflict between two generations of a durable group that waits for
     /// [`resolve`](super::Group::resolve). Members of the active generation report it only while
     /// they are connected to a member of the sealed generation.
@@ -83,7 +83,7 @@ impl GroupStatus {
             leader: None,
             voters: Arc::new([]),
             last: Position::ZERO,
-            kept_from: Index::ZERO.next(),
+            first_retained: Index::ZERO.next(),
             committed: Index::ZERO,
             applied: Index::ZERO,
             commands: 0,
@@ -91,7 +91,7 @@ impl GroupStatus {
             awaits_vote: false,
             generation_changes: 0,
             release: 0,
-            stalled: None,
+            quorum_lost: None,
             conflict: None,
             may_stop: false,
             waiting: None,
@@ -115,7 +115,7 @@ impl GroupStatus {
             leader,
             voters,
             last: status.last,
-            kept_from: status.kept_from,
+            first_retained: status.first_retained,
             committed: status.commit,
             applied: status.applied,
             commands: status.commands,
@@ -123,7 +123,7 @@ impl GroupStatus {
             awaits_vote: status.awaits_vote,
             generation_changes: self.generation_changes,
             release: status.release,
-            stalled: (status.stalled)
+            quorum_lost: (status.stalled)
                 .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
             conflict: status.conflict,
             may_stop: status.may_stop,
@@ -139,7 +139,7 @@ impl GroupStatus {
             leader: None,
             is_online: false,
             awaits_vote: false,
-            stalled: None,
+            quorum_lost: None,
             conflict: None,
             may_stop: false,
             waiting: None,
@@ -151,14 +151,14 @@ impl GroupStatus {
     /// The entries that its log has. Empty where there is none.
     #[must_use]
     pub const fn log(&self) -> IndexRange {
-        self.kept_from..=self.last.index
+        self.first_retained..=self.last.index
     }
 
     /// Returns whether the node knows a leader and has not detected a loss of quorum. The result
     /// is `false` during an election, and if the group is forming or has stopped on this node.
     #[must_use]
     pub const fn has_quorum(&self) -> bool {
-        self.leader.is_some() && self.stalled.is_none()
+        self.leader.is_some() && self.quorum_lost.is_none()
     }
 
     /// Returns whether this node belongs to the sealed generation of a
@@ -330,7 +330,7 @@ impl When {
         self.condition(Kind::SafeToStop)
     }
 
-    /// The group has lost its quorum: [`GroupStatus::stalled`] says who is missing, and
+    /// The group has lost its quorum: [`GroupStatus::quorum_lost`] says who is missing, and
     /// [`recover`](super::Group::recover) what can be done.
     pub fn quorum_lost(&self) -> Condition {
         self.condition(Kind::QuorumLost)
@@ -386,7 +386,7 @@ impl Kind {
             Self::Follows => status.leader.is_some() && !status.is_leader(),
             Self::Online => status.is_online,
             Self::SafeToStop => status.may_stop,
-            Self::QuorumLost => status.stalled.is_some(),
+            Self::QuorumLost => status.quorum_lost.is_some(),
             Self::Applied(index) => status.applied >= index,
             Self::GenerationChanged(times) => status.generation_changes > times,
             Self::Reached(version) => status.version().is_some_and(|now| {

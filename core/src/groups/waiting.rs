@@ -39,7 +39,7 @@ impl Wait {
         is_forming: bool,
     ) -> Option<Waiting> {
         let differs = self.differing.filter(|_| is_forming);
-        let differs = differs.map(|(peer, difference)| Waiting::Differs(peer, difference));
+        let differs = differs.map(|(peer, difference)| Waiting::Incompatible(peer, difference));
         let Some(reason) = differs.or_else(|| self.reported.clone()) else {
             (self.since, self.logged) = (None, None);
             return None;

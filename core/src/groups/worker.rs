@@ -444,7 +444,7 @@ impl Worker {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
             self.log.status(&self.shown, &status);
-            if status.stalled != self.shown.stalled {
+            if status.quorum_lost != self.shown.quorum_lost {
                 // They may have left the group for good, which each of them can say, or be named in the
                 // catalog as members no longer for another reason.
                 let sought = self.parts.machine.status().sought.clone();

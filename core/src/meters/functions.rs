@@ -7,15 +7,15 @@ use smalti_base::id::FunctionId;
 use smalti_base::time::Duration;
 
 use super::table::{Meter, Meters};
-use super::{Durations, Histogram};
+use super::{Histogram, HistogramSnapshot};
 
 /// Where a function runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Served {
+pub enum FunctionRole {
     /// The node serves it.
-    Here,
+    Handler,
     /// The node calls it on others.
-    Elsewhere,
+    Caller,
 }
 
 /// The metrics of one function. They are removed five minutes after its last handler or caller
@@ -28,9 +28,9 @@ pub struct FunctionMetrics {
     /// The name that the application has given it, or the short form of its id.
     pub name: Arc<str>,
     /// Whether these are calls that the node has served, or has made.
-    pub served: Served,
+    pub served: FunctionRole,
     /// How long calls took until their first reply: from their request where they are served, and with all attempts where they are made.
-    pub calls: Durations,
+    pub calls: HistogramSnapshot,
     /// Calls that were refused, or to which there was no reply.
     pub refused: u64,
 }
@@ -56,11 +56,11 @@ impl FunctionCounters {
 pub(crate) type FunctionMeter = Meter<FunctionCounters>;
 
 /// The counters of all functions of a node.
-pub(crate) type FunctionMeters = Meters<(FunctionId, Served), FunctionCounters>;
+pub(crate) type FunctionMeters = Meters<(FunctionId, FunctionRole), FunctionCounters>;
 
 impl FunctionMetrics {
     pub(crate) fn new(
-        (function, served): (FunctionId, Served),
+        (function, served): (FunctionId, FunctionRole),
         name: Arc<str>,
         counters: &FunctionCounters,
     ) -> Self {

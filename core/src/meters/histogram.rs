@@ -20,7 +20,7 @@ pub(crate) struct Histogram {
 /// How many durations were recorded, by how long they were.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Durations {
+pub struct HistogramSnapshot {
     /// All of them together.
     pub sum: Duration,
     counts: [u64; ENDS.len() + 1],
@@ -38,15 +38,15 @@ impl Histogram {
     }
 
     /// All durations that were recorded until now.
-    pub(crate) fn read(&self) -> Durations {
-        Durations {
+    pub(crate) fn read(&self) -> HistogramSnapshot {
+        HistogramSnapshot {
             sum: Duration::from_nanos(self.nanos.load(Ordering::Relaxed)),
             counts: self.counts.each_ref().map(|it| it.load(Ordering::Relaxed)),
         }
     }
 }
 
-impl Durations {
+impl HistogramSnapshot {
     /// How many there are.
     #[must_use]
     pub fn count(&self) -> u64 {

@@ -7,9 +7,9 @@ mod streams;
 mod table;
 
 pub(crate) use self::functions::{FunctionMeter, FunctionMeters};
-pub use self::functions::{FunctionMetrics, Served};
+pub use self::functions::{FunctionMetrics, FunctionRole};
 pub(crate) use self::groups::{GroupMeter, Leader};
-pub use self::histogram::Durations;
 pub(crate) use self::histogram::Histogram;
-pub use self::streams::{Direction, Kept, StreamMetrics};
+pub use self::histogram::HistogramSnapshot;
+pub use self::streams::{Direction, Retained, StreamMetrics};
 pub(crate) use self::streams::{StreamMeter, StreamMeters};

@@ -7,7 +7,7 @@ use smalti_base::id::StreamId;
 use smalti_base::time::Duration;
 
 use super::table::{Meter, Meters};
-use super::{Durations, Histogram};
+use super::{Histogram, HistogramSnapshot};
 
 /// Which way messages go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,16 +36,16 @@ pub struct StreamMetrics {
     /// Messages that consumers of this node have missed, as far as they can be counted.
     pub missed: u64,
     /// What the node's producer keeps of what it has sent; `None` where it keeps nothing, or the node has no producer of the stream now.
-    pub kept: Option<Kept>,
+    pub retained: Option<Retained>,
     /// How old messages were when they came, by the clocks of the two nodes. Nothing is recorded where the messages are produced, nor
     /// where the clocks say that they come from the future.
-    pub delays: Durations,
+    pub delays: HistogramSnapshot,
 }
 
 /// The history of a producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Kept {
+pub struct Retained {
     /// The messages that late consumers can have.
     pub messages: u64,
     /// What they take in memory or on disk, in bytes.
@@ -95,7 +95,7 @@ impl StreamMetrics {
             messages: counters.messages.load(Ordering::Relaxed),
             bytes: counters.bytes.load(Ordering::Relaxed),
             missed: counters.missed.load(Ordering::Relaxed),
-            kept: None,
+            retained: None,
             delays: counters.delays.read(),
         }
     }

@@ -48,6 +48,12 @@ pub struct NetworkBuilder {
     config: Box<Config>,
 }
 
+impl std::fmt::Debug for NetworkBuilder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NetworkBuilder").finish_non_exhaustive()
+    }
+}
+
 impl NetworkBuilder {
     /// A node of `network` with all defaults.
     pub fn new(network: impl Into<NetworkId>) -> Self {

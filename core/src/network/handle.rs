@@ -16,7 +16,7 @@ use crate::admin::inspection::Inspection;
 use crate::admin::metrics::Metrics;
 use crate::admin::operations::{Client, OperationError, VerifiedMember};
 use crate::admin::reads::JsonReader;
-use crate::connections::{Connections, LinkError, WayTo};
+use crate::connections::{Connections, LinkError, PeerPath};
 use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
 use crate::functions::Functions;
@@ -101,7 +101,7 @@ pub enum Error {
     Storage(#[from] StorageError),
     /// The public directory cannot be used.
     #[error("nodes cannot be looked for in the public directory: {0}")]
-    Directory(String),
+    Dht(String),
     /// Metrics cannot be served.
     #[error("metrics cannot be served at {address}: {reason}")]
     Metrics {
@@ -288,8 +288,8 @@ impl Network {
 
     /// How this node reaches `peer`; `None` where the two have no connection at present.
     #[must_use]
-    pub fn way_to(&self, peer: PeerId) -> Option<WayTo> {
-        self.0.connections.way_to(peer)
+    pub fn path_to(&self, peer: PeerId) -> Option<PeerPath> {
+        self.0.connections.path_to(peer)
     }
 
     /// Sends an admin command to `peer`, which must be a member of the group.
@@ -345,7 +345,7 @@ impl Network {
     ///
     /// # Errors
     /// The errors of [`verify_member`](Self::verify_member), [`OperationError::Backup`] if the peer
-    /// cannot take the backup, and [`OperationError::NotABackup`] if the data is invalid.
+    /// cannot take the backup, and [`OperationError::InvalidBackup`] if the data is invalid.
     pub async fn backup(
         &self,
         peer: PeerId,

@@ -20,6 +20,6 @@ pub use crate::admin::inspection::Inspection;
 pub use crate::connections::link::Access;
 #[doc(hidden)]
 pub use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol};
-pub use crate::connections::{LinkError, WayTo};
+pub use crate::connections::{LinkError, PeerPath};
 pub use crate::relays::RelayMode;
 pub use crate::task::clock::{Clock, Interval};

@@ -9,7 +9,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
-use smalti_discovery::paths::{Reachable, Way, is_made_up};
+use smalti_discovery::paths::{Reachable, RelayedPath, is_made_up};
 use smalti_discovery::relays::{Input, LinkId, Output, RELAYS_MAX, RelaySelection};
 use smalti_discovery::{Catalog, LocalChange, Selection};
 use tokio::sync::mpsc;
@@ -202,11 +202,11 @@ impl Relays {
 
     /// Takes note of a way to `peer`. Gives the address that stands for it.
     fn open(&self, relay: SocketAddr, peer: PeerId, told: &Told) -> Option<SocketAddr> {
-        let ways = self.endpoint.ways()?;
+        let ways = self.endpoint.relay_paths()?;
         let mut candidates = self.connections.addresses().addresses(peer);
         candidates.insert(0, told.seen);
         candidates.retain(|address| !is_made_up(address));
-        let address = ways.open(Way {
+        let address = ways.open(RelayedPath {
             relay,
             to_peer: told.to_peer,
             from_peer: told.from_peer,

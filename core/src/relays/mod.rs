@@ -105,7 +105,7 @@ pub(crate) fn start(
         (mode, listener.is_some()),
     );
     tasks.spawn("find relays", relays.clone().answer(unreachable));
-    if endpoint.ways().is_some() {
+    if endpoint.relay_paths().is_some() {
         tasks.spawn("relays", relays.run());
     }
     if let Some(listener) = listener {

@@ -106,7 +106,7 @@ impl Server {
                 () = look => {
                     let now_at = connection.remote_address();
                     if now_at != seen {
-                        if let Some(ways) = self.endpoint.ways() {
+                        if let Some(ways) = self.endpoint.relay_paths() {
                             ways.moved(seen, now_at);
                         }
                         seen = now_at;
@@ -144,7 +144,7 @@ impl Server {
 
     /// Makes a way between a node and `peer`, and tells the peer.
     fn connect(&self, (asker, seen): (PeerId, SocketAddr), peer: PeerId) -> Option<Message> {
-        let ways = self.endpoint.ways()?;
+        let ways = self.endpoint.relay_paths()?;
         let clients = self.clients();
         let client = clients.get(&peer)?;
         let seen_peer = client.connection.remote_address();

@@ -22,11 +22,11 @@ use std::sync::Arc;
 pub use budget::{Budget, Reservation, Source};
 pub use disk::{Disk, DiskFile};
 pub(crate) use nearby::Both;
-pub use nearby::{DirectoryKeys, Nearby, Presence};
+pub use nearby::{DhtKeys, LocalDiscovery, Presence};
 use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::HostAddr;
 use smalti_discovery::PeerEntry;
-pub use smalti_discovery::paths::{Route, Way};
+pub use smalti_discovery::paths::{RelayedPath, Route};
 #[doc(hidden)]
 pub use stores::{OpenStore, Stores};
 use tokio::sync::oneshot;
@@ -34,7 +34,7 @@ pub use transport::{
     BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
     RecvStream, SendDatagramError, SendStream, StreamError,
 };
-pub use ways::Ways;
+pub use ways::RelayPaths;
 
 /// A future on the heap. Control operations pay for one; data never does.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -91,17 +91,17 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Looks for nodes of the same network that are near, and shows them `presence`. A runtime that cannot, as by default, gives
     /// [`Unsupported`](io::ErrorKind::Unsupported).
-    fn search_nearby(&self, _presence: Presence) -> io::Result<Box<dyn Nearby>> {
+    fn search_mdns(&self, _presence: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Looks for nodes of the same network in a public directory, and enters `presence` there. A runtime that cannot, as by default, gives
     /// [`Unsupported`](io::ErrorKind::Unsupported).
-    fn search_directory(
+    fn search_dht(
         &self,
         _presence: Presence,
-        _keys: DirectoryKeys,
-    ) -> io::Result<Box<dyn Nearby>> {
+        _keys: DhtKeys,
+    ) -> io::Result<Box<dyn LocalDiscovery>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }

@@ -25,26 +25,35 @@ pub struct Presence {
 /// By what nodes of one network know their entries in a public directory. It follows from the network's id and secret: whoever knows both writes and reads them, and
 /// nobody else.
 #[derive(Clone, Zeroize, ZeroizeOnDrop)]
-pub struct DirectoryKeys {
+pub struct DhtKeys {
     /// The entries are signed by it, and lie under its public key.
     pub signing: [u8; 32],
     /// What is in them is encrypted by it, as those read them who store them.
     pub sealing: [u8; 32],
 }
 
+impl std::fmt::Debug for DhtKeys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DhtKeys").finish_non_exhaustive()
+    }
+}
+
 /// A search for nodes of the same network. Dropping it ends the search.
-pub trait Nearby: Send + Sync + 'static {
+pub trait LocalDiscovery: Send + Sync + 'static {
     /// The next node that is seen, or that is seen at other addresses. Nothing is proved: it is only a hint of whom to dial. Cancellation safe.
     fn next(&mut self) -> BoxFuture<'_, PeerAddr>;
 
     /// How long it takes until two nodes see each other that start together.
-    fn sees_within(&self) -> Duration;
+    fn discovery_delay(&self) -> Duration;
 }
 
 /// Two searches at a time.
-pub(crate) struct Both(pub(crate) Box<dyn Nearby>, pub(crate) Box<dyn Nearby>);
+pub(crate) struct Both(
+    pub(crate) Box<dyn LocalDiscovery>,
+    pub(crate) Box<dyn LocalDiscovery>,
+);
 
-impl Nearby for Both {
+impl LocalDiscovery for Both {
     fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
         Box::pin(async {
             crate::select! {
@@ -54,7 +63,7 @@ impl Nearby for Both {
         })
     }
 
-    fn sees_within(&self) -> Duration {
-        self.0.sees_within().max(self.1.sees_within())
+    fn discovery_delay(&self) -> Duration {
+        self.0.discovery_delay().max(self.1.discovery_delay())
     }
 }

@@ -9,7 +9,7 @@ use smalti_base::id::{PeerId, SecretKey};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, HostAddr, Side};
 
-use super::{BoxFuture, Ways};
+use super::{BoxFuture, RelayPaths};
 
 /// How an endpoint is bound.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ pub trait Endpoint: Send + Sync + 'static {
     }
 
     /// Reaches peers through relays, and relays. `None`, as by default: the endpoint cannot.
-    fn ways(&self) -> Option<Arc<dyn Ways>> {
+    fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
         None
     }
 

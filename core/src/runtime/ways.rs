@@ -6,19 +6,19 @@
 
 use std::net::SocketAddr;
 
-use smalti_discovery::paths::{Route, Way};
+use smalti_discovery::paths::{RelayedPath, Route};
 
 /// A transport that can reach peers through relays, and relay.
-pub trait Ways: Send + Sync {
+pub trait RelayPaths: Send + Sync {
     /// Takes note of a way. Gives the made-up address that stands for the peer for as long as the two are connected, and a minute longer.
-    fn open(&self, way: Way) -> SocketAddr;
+    fn open(&self, way: RelayedPath) -> SocketAddr;
 
     /// Relays between two addresses, until nothing has come for a minute: packets of the first route go from the first to the second, and those of the
     /// second back. Gives whether there is room for that.
     fn relay(&self, routes: [Route; 2], ends: [SocketAddr; 2]) -> bool;
 
     /// Where the peer is reached straight that `address` stands for; `None` while that goes through the relay.
-    fn straight(&self, address: SocketAddr) -> Option<SocketAddr>;
+    fn direct_address(&self, address: SocketAddr) -> Option<SocketAddr>;
 
     /// A node that was relayed for has moved from one address to another.
     fn moved(&self, from: SocketAddr, to: SocketAddr);

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 
 use self::round::Job;
 use self::write_queue::{Request, WriteQueue};
-use super::meters::Durations;
+use super::meters::HistogramSnapshot;
 use crate::task::Tasks;
 
 /// Told after each sync of the last write that is durable, and of those before it with it, or once of the
@@ -85,7 +85,7 @@ impl Store {
     }
 
     /// How long it took to make writes durable, from when they were begun.
-    pub(crate) fn writes(&self) -> Durations {
+    pub(crate) fn writes(&self) -> HistogramSnapshot {
         self.write_queue.0.writes()
     }
 

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::Done;
 use super::round::{Job, Reply, close, round};
-use crate::meters::{Durations, Histogram};
+use crate::meters::{Histogram, HistogramSnapshot};
 use crate::runtime::Runtime;
 use crate::task::Tasks;
 use crate::task::tasks::Running;
@@ -140,7 +140,7 @@ impl WriteQueue {
     }
 
     /// See [`Store::writes`](super::Store::writes).
-    pub(super) fn writes(&self) -> Durations {
+    pub(super) fn writes(&self) -> HistogramSnapshot {
         self.writes.read()
     }
 

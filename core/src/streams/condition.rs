@@ -112,8 +112,8 @@ impl When {
 
     /// Peers are there, but none whose type fits: nobody is subscribed, and the [stats](super::Producer::stats) name the
     /// difference.
-    pub fn unsuitable(&self) -> Unsuitable {
-        Unsuitable(Edge::new(self.0.clone()), true)
+    pub fn incompatible(&self) -> Incompatible {
+        Incompatible(Edge::new(self.0.clone()), true)
     }
 }
 
@@ -155,9 +155,9 @@ impl Future for Online {
 /// [`When`].
 #[derive(Clone, Debug)]
 #[must_use = "a condition does nothing unless it is awaited"]
-pub struct Unsuitable(Edge<Roster>, bool);
+pub struct Incompatible(Edge<Roster>, bool);
 
-impl Unsuitable {
+impl Incompatible {
     /// The contrary.
     pub const fn unmet(mut self) -> Self {
         self.1 = !self.1;
@@ -171,7 +171,7 @@ impl Unsuitable {
     }
 }
 
-impl Future for Unsuitable {
+impl Future for Incompatible {
     type Output = Result<(), Stopped>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

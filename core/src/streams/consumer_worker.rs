@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use smalti_base::id::PeerId;
-use smalti_base::schema::{Fit, Schema};
+use smalti_base::schema::{Compatibility, Schema};
 use smalti_base::time::Instant;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::consumer::{AttemptId, Candidate, Input, Machine, Output, State};
@@ -37,7 +37,7 @@ const EVENTS_MAX: usize = 256;
 /// What the worker of a consumer is started with.
 pub(super) struct Start {
     pub(super) subscribe: Subscribe,
-    pub(super) fit: fn(&Schema) -> Fit,
+    pub(super) fit: fn(&Schema) -> Compatibility,
     pub(super) machine: Machine,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
@@ -130,7 +130,7 @@ struct Worker {
     connections: Connections,
     discovery: Discovery,
     subscribe: Subscribe,
-    fit: fn(&Schema) -> Fit,
+    fit: fn(&Schema) -> Compatibility,
     predicates: Vec<PeerPredicate>,
     gate: Option<Gate>,
     /// What the gate had decided when the machine was told last.
@@ -168,7 +168,7 @@ impl Host for Worker {
                 let touched = self.catalog.touched_since(&before);
                 self.roster_changed |= self.roster.refresh(&self.catalog, &touched);
                 if let (Some(before), Some(now)) = (before.local(), self.catalog.local())
-                    && !now.says_the_same_as(before)
+                    && !now.has_same_content(before)
                 {
                     self.follow_ups.push_back(Input::LocalChanged);
                 }
@@ -370,7 +370,9 @@ impl Worker {
                 State::Subscribed => (SubscriptionState::Subscribed, None),
                 State::Leaving => (SubscriptionState::Leaving, None),
                 State::BackingOff { .. } => (SubscriptionState::BackingOff, None),
-                State::Unsuitable(difference) => (SubscriptionState::Unsuitable, Some(difference)),
+                State::Incompatible(difference) => {
+                    (SubscriptionState::Incompatible, Some(difference))
+                }
             };
             let line = Line {
                 entry: entry(&self.catalog, &peer),

@@ -45,12 +45,12 @@ pub enum TrySendError<D> {
     Offline(D),
     /// Nobody is subscribed, and the only consumers that are there have a type that cannot read the messages.
     #[error("no consumer can read the messages, such as the one on {}: {difference}", peer.short())]
-    Unreadable {
+    IncompatibleSchema {
         /// The message.
         message: D,
         /// The node of one of them.
         peer: PeerId,
-        /// Where the types differ; `there` is the consumer's.
+        /// Where the types differ; `remote` is the consumer's.
         difference: Arc<Difference>,
     },
     /// The queue is full: the slowest consumer has not taken what was sent before, or the disk of a durable history or a fold is 64 MiB behind.
@@ -84,7 +84,7 @@ impl<D> TrySendError<D> {
             Self::Offline(message)
             | Self::Full(message)
             | Self::Closed(message, _)
-            | Self::Unreadable { message, .. }
+            | Self::IncompatibleSchema { message, .. }
             | Self::Encode { message, .. }
             | Self::TooLarge { message, .. } => message,
         }
@@ -106,10 +106,10 @@ pub enum SendError {
     Closed(Stopped),
     /// Nobody is subscribed, and the only consumers that are there have a type that cannot read the messages.
     #[error("no consumer can read the messages, such as the one on {}: {difference}", peer.short())]
-    Unreadable {
+    IncompatibleSchema {
         /// The node of one of them.
         peer: PeerId,
-        /// Where the types differ; `there` is the consumer's.
+        /// Where the types differ; `remote` is the consumer's.
         difference: Arc<Difference>,
     },
     /// The message has no encoding.
@@ -129,7 +129,9 @@ impl SendError {
         match error {
             PushError::Encode(error) => Self::Encode(error),
             PushError::TooLarge(error) => Self::TooLarge { len: error.len },
-            PushError::Unreadable((peer, difference)) => Self::Unreadable { peer, difference },
+            PushError::Unreadable((peer, difference)) => {
+                Self::IncompatibleSchema { peer, difference }
+            }
             PushError::Offline | PushError::Full | PushError::Closed => Self::Closed(stopped()),
         }
     }

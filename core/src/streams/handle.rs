@@ -14,7 +14,7 @@ use smalti_base::wire::{Alpn, CloseCode};
 use smalti_discovery::{EntryVersion, LocalChange};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::{
-    Beginning, HANDSHAKE_LEN_MAX, Refusal, STREAMS_ALPN, SubscribeFrom,
+    Beginning, HANDSHAKE_LEN_MAX, STREAMS_ALPN, SubscribeFrom, SubscriptionRefusal,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -177,7 +177,7 @@ impl Streams {
                 && let Some(there) = registry.producers.get(&stream.stream)
                 && let Some(handle) = there.handle.upgrade()
             {
-                stream.kept = handle.0.kept();
+                stream.retained = handle.0.kept();
             }
         }
         streams
@@ -224,13 +224,17 @@ impl Streams {
             permit: Some(permit),
         };
         let Some(produced) = produced else {
-            request.refuse(Refusal::UnknownStream, &self.0.tasks).await;
+            request
+                .refuse(SubscriptionRefusal::UnknownStream, &self.0.tasks)
+                .await;
             return;
         };
         if let Beginning::State(asked) = beginning
             && produced.state != Some(asked)
         {
-            request.refuse(Refusal::NoState, &self.0.tasks).await;
+            request
+                .refuse(SubscriptionRefusal::NoState, &self.0.tasks)
+                .await;
             return;
         }
         let mut verdict = None;
@@ -239,7 +243,7 @@ impl Streams {
         if produced.schema != request.subscribe.schema && !is_opaque {
             let Some(description) = produced.description else {
                 let difference = Difference::of_digests(produced.schema, request.subscribe.schema);
-                let refusal = Refusal::Unreadable(difference);
+                let refusal = SubscriptionRefusal::IncompatibleSchema(difference);
                 request.refuse(refusal, &self.0.tasks).await;
                 return;
             };
@@ -263,7 +267,9 @@ impl Streams {
         let event = Event::Request(Box::new(request), verdict.map(Box::new));
         let sent = produced.requests.send(event).await;
         if let Err(mpsc::error::SendError(Event::Request(request, _))) = sent {
-            request.refuse(Refusal::ShuttingDown, &self.0.tasks).await;
+            request
+                .refuse(SubscriptionRefusal::ShuttingDown, &self.0.tasks)
+                .await;
         }
     }
 

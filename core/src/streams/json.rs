@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::Digest;
-use smalti_base::schema::{Fit, Schema, to_json};
+use smalti_base::schema::{Compatibility, Schema, to_json};
 use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
 
 /// A message of any type, converted to one line of JSON with the schema of its producer.
@@ -48,8 +48,8 @@ impl Datum for Json {
         Digest::of("any message", &[])
     }
 
-    fn fit(_: &Schema) -> Fit {
-        Fit {
+    fn fit(_: &Schema) -> Compatibility {
+        Compatibility {
             is_readable: true,
             differences: Vec::new(),
         }

@@ -33,7 +33,7 @@ mod view;
 mod wakes;
 mod writer;
 
-pub use condition::{Online, Subscribed, Subscribers, Unsuitable, When};
+pub use condition::{Incompatible, Online, Subscribed, Subscribers, When};
 pub use consumer::{Consumer, ConsumerBuilder, Meta};
 pub use error::{ConsumerError, NotSynced, SendError, TryRecvError, TrySendError};
 pub use folding::{Fold, Keyed, Latest};
@@ -42,17 +42,19 @@ pub(crate) use handle::{Subscriptions, start};
 pub use json::Json;
 pub use producer::{Producer, ProducerBuilder, ProducerError};
 pub use roster::{Stats, SubscriptionState, SubscriptionStats};
-pub use smalti_base::schema::{Difference, Fit, ReadError, Schema};
+pub use smalti_base::schema::{Compatibility, Difference, ReadError, Schema};
 pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};
 pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
 pub use smalti_messaging::streams::criteria::{Field, Value};
 pub use smalti_messaging::streams::history::{History, Position, Start};
 pub use smalti_messaging::streams::producer::{Event as ProducerEvent, SubscriptionId};
 pub use smalti_messaging::streams::segment::DATUM_LEN_MAX;
-pub use smalti_messaging::streams::{Backoff, BackoffError, Criteria, CriteriaError, Refusal};
+pub use smalti_messaging::streams::{
+    Backoff, BackoffError, Criteria, CriteriaError, SubscriptionRefusal,
+};
 pub use view::{View, ViewBuilder};
 
-pub use crate::admin::inspection::{HistoryReport, StreamReport, UnreadReport};
+pub use crate::admin::inspection::{HistoryReport, IncompatibleConsumer, StreamReport};
 pub use crate::discovery::EventsLagged;
 pub use crate::task::events::Events;
 pub use crate::task::stopped::Stopped;

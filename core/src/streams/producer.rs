@@ -94,7 +94,7 @@ impl<D: Datum> Producer<D> {
         }
         self.push(&message, false).map_err(|error| match error {
             PushError::Offline => TrySendError::Offline(message),
-            PushError::Unreadable((peer, difference)) => TrySendError::Unreadable {
+            PushError::Unreadable((peer, difference)) => TrySendError::IncompatibleSchema {
                 message,
                 peer,
                 difference,
@@ -297,6 +297,12 @@ pub struct ProducerBuilder<D> {
     settings: ProducerSettings<D>,
 }
 
+impl<D> fmt::Debug for ProducerBuilder<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProducerBuilder").finish_non_exhaustive()
+    }
+}
+
 /// What a [`ProducerBuilder`] collects.
 struct ProducerSettings<D> {
     stream: Option<StreamId>,
@@ -484,7 +490,7 @@ pub enum ProducerError<D> {
     #[error(
         "a state is kept of messages in memory alone: leave out the fold, or keep the history in memory"
     )]
-    StateOfDurable,
+    FoldWithDurableHistory,
     /// The history is durable, but the node has no
     /// [data directory](crate::NetworkBuilder::with_data_dir).
     #[error("a durable history takes a data directory: give the node one by `with_data_dir`")]
@@ -550,7 +556,7 @@ impl Streams {
             return Err(ProducerError::HistoryAndUndelivered);
         }
         if settings.folding.is_some() && history.as_ref().is_some_and(|it| it.name.is_some()) {
-            return Err(ProducerError::StateOfDurable);
+            return Err(ProducerError::FoldWithDurableHistory);
         }
         if self.0.shutdown.is_cancelled() {
             return Err(ProducerError::ShuttingDown);

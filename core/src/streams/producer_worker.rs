@@ -12,7 +12,8 @@ use smalti_discovery::Catalog;
 use smalti_messaging::streams::history::Origin;
 use smalti_messaging::streams::producer::{Input, Machine, Output, SubscriptionId};
 use smalti_messaging::streams::{
-    Beginning, Criteria, Place, Refusal, Subscribe, Verdict as Judged, producer as machine,
+    Beginning, Criteria, Place, Subscribe, SubscriptionRefusal, Verdict as Judged,
+    producer as machine,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
@@ -508,7 +509,7 @@ impl Worker {
         if self.unsuitable >= UNSUITABLE_MAX {
             let tasks = self.tasks.clone();
             self.tasks.spawn("refuse", async move {
-                let refusal = Refusal::Unreadable(difference.turned());
+                let refusal = SubscriptionRefusal::IncompatibleSchema(difference.reversed());
                 request.refuse(refusal, &tasks).await;
             });
             return;
@@ -517,7 +518,7 @@ impl Worker {
         let key = key(request.peer, id);
         let line = Line {
             entry: entry(&self.catalog, &request.peer),
-            state: SubscriptionState::Unsuitable,
+            state: SubscriptionState::Incompatible,
             difference: Some(Arc::new(difference)),
             since: None,
             counters: Arc::default(),

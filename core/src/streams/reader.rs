@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
-use smalti_base::schema::{Difference, Fit, Schema};
+use smalti_base::schema::{Compatibility, Difference, Schema};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Chunks, CloseCode, decode, encode_frame};
 use smalti_discovery::EntryVersion;
@@ -14,8 +14,8 @@ use smalti_messaging::streams::segment::{
     FRAME_LEN_MAX, Progress, Segment, has_messages, parse_marker,
 };
 use smalti_messaging::streams::{
-    Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Refusal, Reply, STREAMS_ALPN, Subscribe,
-    SubscribeFrom, Verdict,
+    Beginning, HANDSHAKE_LEN_MAX, Marker, Place, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom,
+    SubscriptionRefusal, Verdict,
 };
 use tokio::sync::mpsc;
 
@@ -52,7 +52,7 @@ pub(super) struct Reader {
     /// What has arrived of the state that it is to begin with.
     pub(super) state: BytesMut,
     /// How far the consumer's type reads another one's data.
-    pub(super) fit: fn(&Schema) -> Fit,
+    pub(super) fit: fn(&Schema) -> Compatibility,
     pub(super) subscription: Arc<Subscription>,
     pub(super) inbox: Arc<Inbox>,
     pub(super) events: mpsc::Sender<Event>,
@@ -60,7 +60,7 @@ pub(super) struct Reader {
 
 /// How a subscription has ended.
 enum End {
-    Refused(Refusal),
+    Refused(SubscriptionRefusal),
     /// The producer has ended it.
     Code(CloseCode),
     Failed(LinkError),
@@ -319,7 +319,7 @@ impl Reader {
     /// knows enough consumers of that kind.
     async fn judge(&self, schema: &[u8], halves: &mut Halves, lease: &Lease) -> Result<(), End> {
         let writer = Schema::from_bytes(schema).map_err(|error| violation(lease, &error))?;
-        let Fit {
+        let Compatibility {
             is_readable,
             differences,
         } = (self.fit)(&writer);
@@ -330,7 +330,7 @@ impl Reader {
         let attempt = self.subscription.attempt;
         let stream = self.subscribe.stream.label();
         let peer = self.subscription.peer.short();
-        let turned = difference.clone().map(Difference::turned);
+        let turned = difference.clone().map(Difference::reversed);
         let verdict = match (is_readable, turned) {
             (false, Some(difference)) => Verdict::Unreadable(difference),
             (_, turned) => Verdict::Readable(turned),

@@ -9,7 +9,9 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{CloseCode, decode};
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::{Beginning, Refusal, Reply, Subscribe, Verdict as Judged};
+use smalti_messaging::streams::{
+    Beginning, Reply, Subscribe, SubscriptionRefusal, Verdict as Judged,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::answer::Answer;
@@ -79,7 +81,7 @@ impl Request {
     }
 
     /// Sends `refusal` and finishes the stream.
-    pub(super) async fn refuse(mut self, refusal: Refusal, tasks: &Tasks) {
+    pub(super) async fn refuse(mut self, refusal: SubscriptionRefusal, tasks: &Tasks) {
         let told = async {
             self.answer.reply(&Reply::Refused(refusal)).await?;
             self.answer.send.finish();

@@ -249,7 +249,7 @@ pub enum SubscriptionState {
     /// The producer has refused, has ended the subscription or cannot be reached; it is asked again later.
     BackingOff,
     /// The producer's messages are of a type that the consumer cannot read.
-    Unsuitable,
+    Incompatible,
 }
 
 impl fmt::Display for SubscriptionState {
@@ -261,7 +261,7 @@ impl fmt::Display for SubscriptionState {
             Self::Subscribed => "subscribed",
             Self::Leaving => "leaving",
             Self::BackingOff => "backing off",
-            Self::Unsuitable => "unsuitable",
+            Self::Incompatible => "unsuitable",
         })
     }
 }
@@ -306,7 +306,7 @@ pub struct SubscriptionStats {
     pub peer: PeerId,
     /// Where the subscription stands.
     pub state: SubscriptionState,
-    /// Where the two types differ, if the state is [`Unsuitable`](SubscriptionState::Unsuitable). `there` is what the peer has.
+    /// Where the two types differ, if the state is [`Incompatible`](SubscriptionState::Incompatible). `remote` is what the peer has.
     pub difference: Option<Difference>,
     /// Messages received, or handed to the connection. For a consumer: over all subscriptions to this producer.
     pub messages: u64,
@@ -390,11 +390,11 @@ mod tests {
             ..stats.clone()
         };
         let unsuitable = SubscriptionStats {
-            state: SubscriptionState::Unsuitable,
+            state: SubscriptionState::Incompatible,
             difference: Some(Difference {
                 path: "Order.price".to_owned(),
-                there: "u32".to_owned(),
-                here: "String".to_owned(),
+                remote: "u32".to_owned(),
+                local: "String".to_owned(),
             }),
             messages: 0,
             bytes: 0,

@@ -20,7 +20,7 @@ use super::capacity::Capacity;
 use super::fanout::Fanout;
 use super::folding::Folding;
 use super::roster::Roster;
-use crate::meters::Kept;
+use crate::meters::Retained;
 use crate::runtime::Runtime;
 use crate::task::stopped::Stopped;
 use crate::task::watched::Watched;
@@ -139,12 +139,12 @@ impl Core {
     }
 
     /// Returns the size of the history, if the producer has one.
-    pub(super) fn kept(&self) -> Option<Kept> {
+    pub(super) fn kept(&self) -> Option<Retained> {
         let Some(archive) = &self.archive else {
             return self.fanout.kept();
         };
         let index = archive.index().unwrap_or_default();
-        Some(Kept {
+        Some(Retained {
             messages: index.end() - index.first(),
             bytes: index.bytes(),
         })

@@ -11,7 +11,7 @@ use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
 use smalti_messaging::datum::DecodeError;
 use smalti_messaging::streams::consumer::AttemptId;
-use smalti_messaging::streams::{Place, ProducerInstance, Refusal};
+use smalti_messaging::streams::{Place, ProducerInstance, SubscriptionRefusal};
 use tokio_util::sync::CancellationToken;
 
 use super::roster::Counters;
@@ -126,7 +126,7 @@ pub(super) enum Event {
     },
     Refused {
         attempt: AttemptId,
-        refusal: Refusal,
+        refusal: SubscriptionRefusal,
     },
     Unreadable {
         attempt: AttemptId,

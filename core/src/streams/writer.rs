@@ -12,7 +12,7 @@ use smalti_messaging::streams::egress::Egress;
 use smalti_messaging::streams::history::{Index, Origin, Replay};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::marker;
-use smalti_messaging::streams::{Criteria, Marker, ProducerInstance, Refusal, Reply};
+use smalti_messaging::streams::{Criteria, Marker, ProducerInstance, Reply, SubscriptionRefusal};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -92,7 +92,7 @@ pub(super) struct Grant {
 /// What becomes of a consumer that waits.
 pub(super) enum Verdict {
     Accepted(Grant),
-    Refused(Refusal),
+    Refused(SubscriptionRefusal),
     Ended(CloseCode),
 }
 
@@ -208,7 +208,9 @@ async fn write(grant: &Grant, answer: &mut Answer) -> Result<bool, StreamError> 
     if let Some(folding) = &grant.folding {
         let (folding, fanout) = (folding.clone(), core.fanout.clone());
         let Some(taken) = folding.begin(fanout, &*core.runtime, grant.id).await else {
-            answer.reply(&Reply::Refused(Refusal::NoState)).await?;
+            answer
+                .reply(&Reply::Refused(SubscriptionRefusal::NoState))
+                .await?;
             answer.send.finish();
             return Ok(true);
         };

@@ -36,14 +36,14 @@ pub enum Stopped {
     /// The group has come to rules that this node does not know, or has another state machine. Nothing that the node has stored is
     /// changed.
     #[error("{0}")]
-    Differs(Difference),
+    Incompatible(Difference),
     /// The state machine has panicked, or what runs it.
     #[error("the state machine has panicked: {0}; its state on this node is lost")]
     Panicked(String),
     /// The group has committed a command that this node's version of the application cannot read, and others can: start a version
     /// that knows it. Nothing that the node has stored is changed.
     #[error("this node cannot read a command of the group, which other members can: {0}")]
-    Unreadable(Box<schema::Difference>),
+    IncompatibleSchema(Box<schema::Difference>),
     /// The state machine has panicked at this entry of the log. Nothing of the entry was acknowledged. Where every member stops there, and
     /// does so again after each restart, start all of them with
     /// [`skip_entry`](crate::groups::GroupBuilder::skip_entry).

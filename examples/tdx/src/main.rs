@@ -87,7 +87,7 @@ async fn main() -> ExitCode {
 
 async fn run(options: Options) -> Result<(), Box<dyn Error>> {
     if let Some(file) = &options.software {
-        let machine = SoftwarePlatform::kept_in(file, Measurements::default())?;
+        let machine = SoftwarePlatform::stored_in(file, Measurements::default())?;
         let platform = match options.inside {
             true => machine.platform()?,
             false => machine.outside()?,

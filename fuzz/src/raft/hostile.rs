@@ -164,7 +164,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
     fn index(&mut self) -> Index {
         let near = match self.script.below(4) {
             0 => self.status.commit,
-            1 => self.status.kept_from,
+            1 => self.status.first_retained,
             _ => self.status.last.index,
         };
         Index(self.number(near.0))
@@ -438,7 +438,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
             previous,
             entries: self.entries(previous.index.next()),
             commit: self.index(),
-            kept_from: self.index(),
+            first_retained: self.index(),
             round: self.number(1),
             can_wait: false,
         }
@@ -545,7 +545,7 @@ impl<'a, 's, 'i> Liar<'a, 's, 'i> {
         if self.chance(4) {
             return Message::Gone {
                 first,
-                kept_from: self.index(),
+                first_retained: self.index(),
                 commit: self.index(),
             };
         }

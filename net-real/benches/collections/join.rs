@@ -14,7 +14,7 @@ use smalti::collections::MapWriter;
 use smalti::discovery::PeerAddr;
 use tokio::sync::oneshot;
 
-use super::common::{CALLS, processor_time, runtime};
+use super::common::{CALLS, cpu_time, runtime};
 use super::{EXTENDED, ID, Numbers, SPAN, node, node_at};
 
 /// What there is to catch up with.
@@ -113,7 +113,7 @@ impl fmt::Display for Rate {
 
 /// Writes as fast as it can until `is_over`.
 async fn write_until(writer: &MapWriter<u64, u64>, mut is_over: impl FnMut() -> bool) -> Rate {
-    let (start, since) = (Instant::now(), processor_time());
+    let (start, since) = (Instant::now(), cpu_time());
     let (mut next, mut written) = (0, 0_u64);
     let mut calls = FuturesUnordered::new();
     loop {
@@ -129,7 +129,7 @@ async fn write_until(writer: &MapWriter<u64, u64>, mut is_over: impl FnMut() -> 
         }
         written += 1;
     }
-    let cost = processor_time() - since;
+    let cost = cpu_time() - since;
     Rate {
         per_second: written as f64 / start.elapsed().as_secs_f64(),
         cost: cost.as_secs_f64() * 1e6 / written as f64,
@@ -191,10 +191,10 @@ async fn write(cores: Cores) {
 /// The role of the late reader, which tells the writer by a line when it has all.
 async fn read(writer: PeerAddr) {
     let network = node_at(Some(writer)).await;
-    let (start, since) = (Instant::now(), processor_time());
+    let (start, since) = (Instant::now(), cpu_time());
     let reader = Numbers::builder(&network, ID).online_reader().await;
     let reader = reader.expect("the writer is up");
-    let (took, cost) = (start.elapsed(), processor_time() - since);
+    let (took, cost) = (start.elapsed(), cpu_time() - since);
     assert_eq!(reader.len() as u64, ENTRIES);
     println!(
         "the reader has {ENTRIES} entries and is level after {took:.2?}, at {cost:.2?} of its processor's time and a peak memory \

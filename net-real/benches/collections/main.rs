@@ -17,7 +17,7 @@ use smalti::discovery::PeerAddr;
 use smalti::{Network, StoreId, discovery, unique_id};
 
 use self::common::{
-    CALLS, loopback, mode_and_rounds, percentiles, processor_time, raw_round_trip, runtime,
+    CALLS, cpu_time, loopback, mode_and_rounds, percentiles, raw_round_trip, runtime,
 };
 use self::join::Cores;
 
@@ -169,7 +169,7 @@ async fn visible(cluster: &Cluster) {
 /// How many entries a second are written, and seen by the reader.
 async fn rates(cluster: &Cluster) {
     for (in_flight, entries) in [(1, 1), (256, 1), (4, EXTENDED)] {
-        let (start, since) = (Instant::now(), processor_time());
+        let (start, since) = (Instant::now(), cpu_time());
         let (mut written, mut next) = (0_u64, 0_u64);
         let mut calls = FuturesUnordered::new();
         let mut last = None;
@@ -200,7 +200,7 @@ async fn rates(cluster: &Cluster) {
             .await
             .expect("still running");
         let rate = written as f64 / start.elapsed().as_secs_f64();
-        let cost = (processor_time() - since).as_secs_f64() * 1e6 / written as f64;
+        let cost = (cpu_time() - since).as_secs_f64() * 1e6 / written as f64;
         let what = if entries == 1 {
             "insert"
         } else {

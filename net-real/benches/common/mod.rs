@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use connected::Connected;
-pub(crate) use processor::processor_time;
+pub(crate) use processor::cpu_time;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 

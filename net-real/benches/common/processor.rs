@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Processor time of this process so far.
-pub(crate) fn processor_time() -> Duration {
+pub(crate) fn cpu_time() -> Duration {
     const TICKS_PER_SECOND: u64 = 100;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The name of the program, in parentheses, may hold spaces.

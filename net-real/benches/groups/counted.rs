@@ -15,7 +15,7 @@ use smalti_core::runtime::{
     Spawner, Stores, Transport,
 };
 
-use super::common::processor_time;
+use super::common::cpu_time;
 
 /// How often something was made durable, and how long that has taken in all.
 #[derive(Debug, Default)]
@@ -147,7 +147,7 @@ impl Cost {
             line.split_whitespace().nth(1)?.parse::<u64>().ok()
         });
         Self {
-            processor: processor_time(),
+            processor: cpu_time(),
             sleeps: sleeps.sum(),
         }
     }

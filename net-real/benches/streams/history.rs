@@ -9,7 +9,7 @@ use futures_util::SinkExt;
 use smalti::Network;
 use smalti::streams::{History, Raw, Start};
 
-use super::processor::processor_time;
+use super::processor::cpu_time;
 use super::{loopback, node};
 
 /// Pairs of runs, one right after the other, of which the median counts.
@@ -129,7 +129,7 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
     let mut took = Duration::ZERO;
     let mut next = 0;
     for count in [before, messages] {
-        let begun = processor_time();
+        let begun = cpu_time();
         let reader = tokio::spawn(async move {
             for sequence in next..next + count {
                 let (_, meta) = consumer.recv_with_meta().await.expect("the node runs");
@@ -143,7 +143,7 @@ async fn live(len: usize, messages: u64, history: Option<History>) -> Duration {
         }
         consumer = reader.await.expect("nothing is missing");
         next += count;
-        took = processor_time() - begun;
+        took = cpu_time() - begun;
     }
     to.shutdown().await;
     from.shutdown().await;
@@ -162,14 +162,14 @@ async fn late() -> (f64, f64) {
         sent.expect("the producer has not ended");
     }
     let to = node(Some(&from)).await;
-    let begun = processor_time();
+    let begun = cpu_time();
     let consumer = to.streams().consumer::<Raw>().start(Start::Oldest);
     let mut consumer = consumer.build().expect("the node runs");
     for sequence in 0..KEPT {
         let (_, meta) = consumer.recv_with_meta().await.expect("the node runs");
         assert_eq!(meta.sequence, sequence);
     }
-    let late = processor_time() - begun;
+    let late = cpu_time() - begun;
     let messages = 2_000_000;
     let mut lived: Vec<Duration> = Vec::new();
     for _ in 0..3 {

@@ -72,9 +72,9 @@ fn throughput() {
             let [of_one, of_many, of_quinn, of_nats, shares, costs] = &mut columns;
             for _ in 0..ROUNDS {
                 of_one.push(rate(run(streams(len, messages, consumers, Calls::One))));
-                let before = processor::processor_time();
+                let before = processor::cpu_time();
                 let many = rate(run(streams(len, messages, consumers, Calls::Many)));
-                let cost = processor::processor_time() - before;
+                let cost = processor::cpu_time() - before;
                 let bare = rate(run(quinn(len, messages, consumers)));
                 of_many.push(many);
                 of_quinn.push(bare);
@@ -236,7 +236,7 @@ fn bind(name: &str) -> (SecretKey, Arc<QuicEndpoint>) {
         addresses: vec![loopback()],
         protocols: vec![PROTOCOL],
     };
-    let endpoint = smalti::backend::QuicRuntime::new().bind_quic(config);
+    let endpoint = backend::QuicRuntime::new().bind_quic(config);
     (secret_key, endpoint.expect("loopback has a free port"))
 }
 

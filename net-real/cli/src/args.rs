@@ -677,7 +677,7 @@ mod tests {
             if !["SMALTI_VERBOSE", "SMALTI_QUIET", "SMALTI_DHT_NODE"].contains(&name) {
                 let result =
                     smalti::NetworkBuilder::from_vars([("SMALTI_NETWORK", "a"), (name, "")]);
-                assert_eq!(result.err().expect(name).variable(), name);
+                assert_eq!(result.expect_err(name).variable(), name);
             }
         }
     }

@@ -15,7 +15,7 @@ use rustls::time_provider::TimeProvider;
 use smalti_base::id::{Digest, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{Alpn, CloseCode};
-use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, Ways};
+use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, RelayPaths};
 use smalti_discovery::paths::is_made_up;
 
 use super::accept::Acceptor;
@@ -358,7 +358,7 @@ impl Endpoint for QuicEndpoint {
         Box::pin(self.acceptor.next(self))
     }
 
-    fn ways(&self) -> Option<Arc<dyn Ways>> {
+    fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
         let ways = self.ways.upgrade()?;
         Some(ways)
     }

@@ -18,9 +18,9 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use rustls::crypto::SecureRandom;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
-use smalti_core::runtime::Ways;
+use smalti_core::runtime::RelayPaths;
 use smalti_discovery::paths::{
-    HEADER_LEN, Incoming, Outgoing, QUIC_BIT, Route, Table, Way, is_made_up,
+    HEADER_LEN, Incoming, Outgoing, QUIC_BIT, RelayedPath, Route, Table, is_made_up,
 };
 use tokio::sync::Notify;
 
@@ -191,8 +191,8 @@ impl WaySocket {
     }
 }
 
-impl Ways for WaySocket {
-    fn open(&self, way: Way) -> SocketAddr {
+impl RelayPaths for WaySocket {
+    fn open(&self, way: RelayedPath) -> SocketAddr {
         let address = self.table().open(self.now(), way);
         self.is_used.store(true, Ordering::Relaxed);
         self.changed.notify_one();
@@ -206,8 +206,8 @@ impl Ways for WaySocket {
         has_room
     }
 
-    fn straight(&self, address: SocketAddr) -> Option<SocketAddr> {
-        self.table().straight(&address)
+    fn direct_address(&self, address: SocketAddr) -> Option<SocketAddr> {
+        self.table().direct_address(&address)
     }
 
     fn moved(&self, from: SocketAddr, to: SocketAddr) {

@@ -13,8 +13,8 @@ use smalti_base::wire::{FrameBuffer, decode, encode_frame};
 use smalti_core::network::CloseCode;
 use smalti_core::runtime::{BiStream, Connection, StreamError};
 use smalti_messaging::streams::{
-    Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Refusal, Reply, STREAMS_ALPN, Subscribe,
-    SubscribeFrom,
+    Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom,
+    SubscriptionRefusal,
 };
 
 use crate::by_hand::{Dialer, NETWORK, loopback, write};
@@ -151,7 +151,7 @@ async fn more_criteria_than_a_producer_evaluates_are_refused_and_known_ones_are_
         let (mut subscription, reply) = peer.ask(number, criteria(number)).await;
         match reply {
             Reply::Accepted(_) => subscriptions.push(subscription),
-            Reply::Refused(refusal @ Refusal::TooManyCriteria { max }) => {
+            Reply::Refused(refusal @ SubscriptionRefusal::TooManyCriteria { max }) => {
                 assert_eq!(refusal.code(), CloseCode::STREAM_NO_CAPACITY);
                 assert!(!subscription.read().await.expect("it ends in order"));
                 break max;
@@ -177,12 +177,15 @@ async fn who_waits_for_a_place_is_told_that_the_producer_ends() {
     assert_eq!(reply, Reply::Waiting { max: 1 });
     drop(producer);
     let reply = soon("another reply", second.reply()).await;
-    assert_eq!(reply, Reply::Refused(Refusal::ShuttingDown));
-    assert_eq!(Refusal::ShuttingDown.code(), CloseCode::STREAM_ENDED);
+    assert_eq!(reply, Reply::Refused(SubscriptionRefusal::ShuttingDown));
+    assert_eq!(
+        SubscriptionRefusal::ShuttingDown.code(),
+        CloseCode::STREAM_ENDED
+    );
     let is_going_on = soon("the end", second.read()).await;
     assert!(!is_going_on.expect("it ends in order"));
     let ends = async { while first.read().await.expect("it ends in order") {} };
     soon("the end of the first", ends).await;
     let (_, reply) = peer.ask(3, None).await;
-    assert_eq!(reply, Reply::Refused(Refusal::UnknownStream));
+    assert_eq!(reply, Reply::Refused(SubscriptionRefusal::UnknownStream));
 }

@@ -463,7 +463,7 @@ async fn a_member_without_the_write_key_that_speaks_as_a_writer_loses_its_link()
         previous: Cursor::default(),
         entries: Vec::new(),
         commit: Index(0),
-        kept_from: Index(1),
+        first_retained: Index(1),
         round: 1,
         can_wait: false,
     };

@@ -47,7 +47,7 @@ pub(super) struct Shape {
     /// slower.
     #[arg(long)]
     #[serde(default)]
-    pub(super) full_depth: bool,
+    pub(super) full_stack: bool,
     /// Has all members break a rule, by its name: the failures of deliberate bugs can be looked at and made smaller, too.
     #[cfg(feature = "testing")]
     #[arg(long, value_name = "NAME", value_parser = mutant)]
@@ -69,7 +69,7 @@ impl Shape {
     pub(super) fn options(self) -> Options {
         Options {
             nodes: self.nodes,
-            full_depth: self.full_depth,
+            full_stack: self.full_stack,
             #[cfg(feature = "testing")]
             mutant: self.mutant,
             ..Options::default()

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use super::arguments::RunArguments;
 use super::workers::{Order, for_each_seed, run_seed};
-use super::{Campaign, Misuse, Options, Scenario};
+use super::{Campaign, Options, Scenario, UsageError};
 use crate::trace::Trace;
 
 /// Runs all seeds, and then all of them again in another order. `true` where no seed failed and all
@@ -15,7 +15,7 @@ pub(super) fn check(
     selected: &[&dyn Scenario],
     campaign: &Campaign<'_>,
     out: &mut impl Write,
-) -> io::Result<Result<bool, Misuse>> {
+) -> io::Result<Result<bool, UsageError>> {
     let (mut seeds, mut failures) = (0, 0);
     for &scenario in selected {
         seeds += arguments.seeds.count();

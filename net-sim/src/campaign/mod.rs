@@ -53,7 +53,7 @@ use self::output::WhileRead;
 pub use self::panics::catch;
 pub use self::progress::Progress;
 pub use self::scenario::{Nodes, Options, Outcome, Scenario};
-pub use self::shrink::{Smallest, smallest};
+pub use self::shrink::{ShrunkRun, shrink_failure};
 pub use self::simulated::{Simulated, run_simulation};
 pub use self::workers::{Finished, Order, for_each_seed, run_seed};
 pub use crate::stopwatch::Stopwatch;
@@ -84,7 +84,7 @@ pub fn main(scenarios: &[&dyn Scenario]) -> ExitCode {
     exit_code(answer(std::env::args_os(), scenarios, out))
 }
 
-/// The exit code of a program that has [answered](answer_with) so.
+/// The exit code of a program that has [answered](run_with_output) so.
 #[must_use]
 pub fn exit_code(answered: io::Result<u8>) -> ExitCode {
     match answered {
@@ -101,15 +101,15 @@ fn answer(
     scenarios: &[&dyn Scenario],
     out: &mut impl Write,
 ) -> io::Result<u8> {
-    answer_with(
+    run_with_output(
         arguments,
         scenarios,
         out,
-        |asked: Arguments, campaign, out| campaign.carry_out(&asked.command, out),
+        |asked: Arguments, campaign, out| campaign.execute(&asked.command, out),
     )
 }
 
-/// The same for a program with more subcommands: `carry_out` does what `arguments` ask for, the name of the program first. It gives `true` where
+/// The same for a program with more subcommands: `execute` does what `arguments` ask for, the name of the program first. It gives `true` where
 /// no seed failed. Gives the exit code.
 ///
 /// Where whoever reads `out` has gone (a broken pipe), the seeds run on in silence, so that the exit
@@ -117,11 +117,11 @@ fn answer(
 ///
 /// # Errors
 /// Where `out` cannot be written for any other reason.
-pub fn answer_with<A: Parser>(
+pub fn run_with_output<A: Parser>(
     arguments: impl IntoIterator<Item = OsString>,
     scenarios: &[&dyn Scenario],
     out: &mut impl Write,
-    carry_out: impl FnOnce(A, &Campaign<'_>, &mut dyn Write) -> io::Result<Result<bool, Misuse>>,
+    carry_out: impl FnOnce(A, &Campaign<'_>, &mut dyn Write) -> io::Result<Result<bool, UsageError>>,
 ) -> io::Result<u8> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let program = arguments.first().cloned().unwrap_or_default();
@@ -176,11 +176,11 @@ impl<'a> Campaign<'a> {
     ///
     /// # Errors
     /// Where `out` cannot be written. Within the result: where what is asked for makes no sense.
-    pub fn carry_out(
+    pub fn execute(
         &self,
         command: &Command,
         mut out: impl Write,
-    ) -> io::Result<Result<bool, Misuse>> {
+    ) -> io::Result<Result<bool, UsageError>> {
         let out = &mut out;
         match command {
             Command::List => self.list(out),
@@ -206,15 +206,15 @@ impl<'a> Campaign<'a> {
         &self,
         name: &str,
         shape: Shape,
-        act: impl FnOnce(&[&dyn Scenario]) -> io::Result<Result<bool, Misuse>>,
-    ) -> io::Result<Result<bool, Misuse>> {
+        act: impl FnOnce(&[&dyn Scenario]) -> io::Result<Result<bool, UsageError>>,
+    ) -> io::Result<Result<bool, UsageError>> {
         match self.select(name, shape) {
             Ok(selected) => act(&selected),
             Err(misuse) => Ok(Err(misuse)),
         }
     }
 
-    fn list(&self, out: &mut impl Write) -> io::Result<Result<bool, Misuse>> {
+    fn list(&self, out: &mut impl Write) -> io::Result<Result<bool, UsageError>> {
         let names = self.scenarios.iter().map(|scenario| scenario.name().len());
         let width = names.max().unwrap_or(0);
         for scenario in self.scenarios {
@@ -229,15 +229,15 @@ impl<'a> Campaign<'a> {
     fn replay_command(&self, scenario: &dyn Scenario, seed: u64, shape: Shape) -> String {
         let (program, name) = (&self.program, scenario.name());
         let nodes = shape.nodes.map(|nodes| format!(" --nodes {nodes}"));
-        let depth = shape.full_depth.then(|| " --full-depth".to_owned());
+        let depth = shape.full_stack.then(|| " --full-stack".to_owned());
         let [nodes, depth] = [nodes, depth].map(Option::unwrap_or_default);
         format!("{program} replay {name} --seed {seed}{nodes}{depth}")
     }
 
     /// The scenarios that `name` means: one, or all.
-    fn select(&self, name: &str, shape: Shape) -> Result<Vec<&'a dyn Scenario>, Misuse> {
+    fn select(&self, name: &str, shape: Shape) -> Result<Vec<&'a dyn Scenario>, UsageError> {
         let is_asked = |scenario: &&&dyn Scenario| match name {
-            "all" => scenario.has_whole_nodes() || !shape.full_depth,
+            "all" => scenario.runs_full_nodes() || !shape.full_stack,
             name => scenario.name() == name,
         };
         let selected: Vec<_> = self.scenarios.iter().filter(is_asked).copied().collect();
@@ -248,18 +248,18 @@ impl<'a> Campaign<'a> {
                 .map(|scenario| scenario.name())
                 .collect();
             let name = name.to_owned();
-            return Err(Misuse::UnknownScenario { name, known });
+            return Err(UsageError::UnknownScenario { name, known });
         }
         for scenario in &selected {
-            if shape.full_depth && !scenario.has_whole_nodes() {
+            if shape.full_stack && !scenario.runs_full_nodes() {
                 let scenario = scenario.name();
-                return Err(Misuse::Bare { scenario });
+                return Err(UsageError::SansIo { scenario });
             }
             let bounds = scenario.nodes();
             if let Some(nodes) = shape.nodes
                 && !(bounds.min..=bounds.max).contains(&nodes)
             {
-                return Err(Misuse::Nodes {
+                return Err(UsageError::Nodes {
                     scenario: scenario.name(),
                     nodes,
                     min: bounds.min,
@@ -274,7 +274,7 @@ impl<'a> Campaign<'a> {
 /// What is asked for cannot be done.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Misuse {
+pub enum UsageError {
     /// There is no such scenario.
     #[error("there is no scenario '{name}'; the scenarios are {}", .known.join(", "))]
     UnknownScenario {
@@ -303,7 +303,7 @@ pub enum Misuse {
     },
     /// It has no full depth.
     #[error("{scenario} runs machines without nodes around them: it has no full depth")]
-    Bare {
+    SansIo {
         /// Which.
         scenario: &'static str,
     },

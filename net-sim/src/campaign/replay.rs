@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use super::arguments::ReplayArguments;
 use super::schedule::Schedule;
 use super::workers::run_seed;
-use super::{Misuse, Options, Outcome, Scenario};
+use super::{Options, Outcome, Scenario, UsageError};
 use crate::cluster::log_to_stderr;
 use crate::names::Names;
 
@@ -14,7 +14,7 @@ pub(super) fn replay(
     arguments: &ReplayArguments,
     selected: &[&dyn Scenario],
     out: &mut impl Write,
-) -> io::Result<Result<bool, Misuse>> {
+) -> io::Result<Result<bool, UsageError>> {
     let mut options = Options {
         lines: arguments.dump.clone().unwrap_or_default(),
         ..arguments.shape.options()
@@ -62,13 +62,13 @@ fn print(
         writeln!(out, "{line}")?;
     }
     if arguments.faults {
-        for line in &outcome.drawn {
+        for line in &outcome.generated {
             writeln!(out, "drawn: {line}")?;
         }
         let mut effects = outcome.effects.iter();
         for fault in &outcome.faults {
             match effects.next() {
-                Some(touched) if fault.is_harm() => {
+                Some(touched) if fault.is_disruptive() => {
                     writeln!(out, "fault: {fault} (has touched {touched})")?;
                 }
                 _ => writeln!(out, "fault: {fault}")?,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::arguments::{RunArguments, Shape};
 use super::progress::Progress;
 use super::workers::{Finished, Order, for_each_seed, run_seed};
-use super::{Campaign, Misuse, Outcome, Scenario};
+use super::{Campaign, Outcome, Scenario, UsageError};
 use crate::interrupt::{LastWords, Results, lock};
 use crate::runner::Totals;
 
@@ -21,7 +21,7 @@ pub(super) fn run(
     selected: &[&dyn Scenario],
     campaign: &Campaign<'_>,
     out: &mut impl Write,
-) -> io::Result<Result<bool, Misuse>> {
+) -> io::Result<Result<bool, UsageError>> {
     let (mut seeds, mut failures) = (0, 0);
     for (place, &scenario) in selected.iter().enumerate() {
         let results = Arc::new(Mutex::new(Results::of(arguments.seeds.range())));
@@ -66,7 +66,7 @@ impl Tally {
         self.failures += u64::from(outcome.failure.is_some());
         self.events += outcome.trace.events();
         self.simulated += outcome.simulated;
-        self.taken += finished.taken;
+        self.taken += finished.elapsed;
         self.totals
             .add(&outcome.coverage, &outcome.faults, &outcome.effects);
         for (state, _) in outcome.coverage.iter() {
@@ -125,7 +125,7 @@ impl Tally {
                 )?;
             }
         }
-        let named = scenario.rare_states().iter().copied();
+        let named = scenario.coverage_points().iter().copied();
         let named = named.filter(|state| self.totals.coverage.count(state) == 0);
         for state in named.chain(self.totals.coverage.unreached()) {
             writeln!(out, "{}: never reached: {state}", scenario.name())?;

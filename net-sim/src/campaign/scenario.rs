@@ -22,7 +22,7 @@ pub trait Scenario: Sync {
 
     /// States that matter and are seldom reached. A campaign says which of them no seed has
     /// reached.
-    fn rare_states(&self) -> &'static [&'static str];
+    fn coverage_points(&self) -> &'static [&'static str];
 
     /// States that excuse a run from some of its checks, each with how many runs of a million may reach it: a
     /// campaign of a thousand seeds or more fails where more do. Default: none.
@@ -32,12 +32,12 @@ pub trait Scenario: Sync {
 
     /// Whether [`Options::faults`] and [`Options::operations`] take the place of what is drawn, so that a
     /// failure can be made smaller. Default: yes.
-    fn takes_faults(&self) -> bool {
+    fn accepts_faults(&self) -> bool {
         true
     }
 
-    /// Whether [`Options::full_depth`] means something: it runs whole nodes. Default: yes.
-    fn has_whole_nodes(&self) -> bool {
+    /// Whether [`Options::full_stack`] means something: it runs whole nodes. Default: yes.
+    fn runs_full_nodes(&self) -> bool {
         true
     }
 
@@ -71,7 +71,7 @@ pub struct Options {
     /// A run that has not failed after so much simulated time need not go on: the caller waits for a failure that came earlier. Scenarios may ignore it.
     pub limit: Option<Duration>,
     /// Whole nodes have production's QUIC stack and stores.
-    pub full_depth: bool,
+    pub full_stack: bool,
     /// The rule that all members break.
     #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
@@ -95,7 +95,7 @@ pub struct Outcome {
     /// How much time passed in the simulation.
     pub simulated: Duration,
     /// What was drawn from the seed, one thing a line.
-    pub drawn: Vec<String>,
+    pub generated: Vec<String>,
     /// What was measured, one thing a line.
     pub measured: Vec<String>,
     /// The faults that struck, but for those that belong to the scenario itself.

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::arguments::Shape;
-use super::{Misuse, Options, Scenario};
+use super::{Options, Scenario, UsageError};
 use crate::cluster::OperationId;
 use crate::faults::FaultSchedule;
 
@@ -24,8 +24,12 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Reads a file. It must be of the one scenario that is `selected`, and of `seed`.
-    pub(super) fn load(file: &Path, selected: &[&dyn Scenario], seed: u64) -> Result<Self, Misuse> {
-        let misuse = |cause: String| Misuse::Schedule {
+    pub(super) fn load(
+        file: &Path,
+        selected: &[&dyn Scenario],
+        seed: u64,
+    ) -> Result<Self, UsageError> {
+        let misuse = |cause: String| UsageError::Schedule {
             file: file.to_owned(),
             cause,
         };
@@ -42,8 +46,8 @@ impl Schedule {
         Ok(schedule)
     }
 
-    pub(super) fn save(&self, file: &Path) -> Result<(), Misuse> {
-        let misuse = |cause| Misuse::Schedule {
+    pub(super) fn save(&self, file: &Path) -> Result<(), UsageError> {
+        let misuse = |cause| UsageError::Schedule {
             file: file.to_owned(),
             cause,
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::arguments::ShrinkArguments;
 use super::schedule::Schedule;
 use super::workers::run_seed;
-use super::{Campaign, Misuse, Options, Scenario};
+use super::{Campaign, Options, Scenario, UsageError};
 use crate::cluster::OperationId;
 use crate::faults::FaultSchedule;
 use crate::reduced::Reduced;
@@ -20,10 +20,10 @@ pub(super) fn shrink(
     selected: &[&dyn Scenario],
     campaign: &Campaign<'_>,
     out: &mut impl Write,
-) -> io::Result<Result<bool, Misuse>> {
+) -> io::Result<Result<bool, UsageError>> {
     for &scenario in selected {
         let options = arguments.shape.options();
-        let smallest = match smallest(scenario, arguments.seed, &options, arguments.runs) {
+        let smallest = match shrink_failure(scenario, arguments.seed, &options, arguments.runs) {
             Ok(smallest) => smallest,
             Err(misuse) => return Ok(Err(misuse)),
         };
@@ -56,7 +56,7 @@ pub(super) fn shrink(
 /// The least with which a seed was seen to fail.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Smallest {
+pub struct ShrunkRun {
     /// The faults that are left, for [`Options::faults`].
     pub faults: FaultSchedule,
     /// The operations that are left, for [`Options::operations`].
@@ -71,7 +71,7 @@ pub struct Smallest {
     pub runs: u32,
 }
 
-impl Smallest {
+impl ShrunkRun {
     /// These operations and no others; all, where the first run has named none, as when a panic has taken its outcome along.
     fn allowing(&self, operations: BTreeSet<OperationId>) -> Option<BTreeSet<OperationId>> {
         (self.operations_before > 0).then_some(operations)
@@ -81,7 +81,7 @@ impl Smallest {
 fn print(
     scenario: &dyn Scenario,
     arguments: &ShrinkArguments,
-    smallest: &Smallest,
+    smallest: &ShrunkRun,
     out: &mut impl Write,
 ) -> io::Result<()> {
     writeln!(
@@ -103,19 +103,19 @@ fn print(
 ///
 /// # Errors
 /// Where the seed passes, the scenario takes no other faults than its own, or the recorded faults do not bring the failure back.
-pub fn smallest(
+pub fn shrink_failure(
     scenario: &dyn Scenario,
     seed: u64,
     options: &Options,
     runs_max: u32,
-) -> Result<Smallest, Misuse> {
+) -> Result<ShrunkRun, UsageError> {
     let name = scenario.name();
-    if !scenario.takes_faults() {
-        return Err(Misuse::FixedFaults { scenario: name });
+    if !scenario.accepts_faults() {
+        return Err(UsageError::FixedFaults { scenario: name });
     }
     let drawn = run_seed(scenario, seed, options);
     let Some(cause) = drawn.failure else {
-        return Err(Misuse::Passes {
+        return Err(UsageError::Passes {
             scenario: name,
             seed,
         });
@@ -131,7 +131,7 @@ pub fn smallest(
         options,
         kind: kind_of(&cause),
         runs_max,
-        found: Smallest {
+        found: ShrunkRun {
             faults: whole.faults.clone(),
             faults_before: whole.faults.events.len(),
             operations_before: whole.operations.len(),
@@ -141,7 +141,7 @@ pub fn smallest(
         },
     };
     let Some(failed) = runs.run(&whole, Duration::MAX) else {
-        return Err(Misuse::NotReproduced {
+        return Err(UsageError::NotReproduced {
             scenario: name,
             seed,
             drawn: cause,
@@ -150,7 +150,7 @@ pub fn smallest(
     let Reduced {
         faults, operations, ..
     } = search(&mut runs, whole, failed, &[]);
-    Ok(Smallest {
+    Ok(ShrunkRun {
         faults,
         operations,
         ..runs.found
@@ -164,7 +164,7 @@ struct Runs<'a> {
     kind: String,
     runs_max: u32,
     /// Counts the runs, and has the cause of the last one that failed.
-    found: Smallest,
+    found: ShrunkRun,
 }
 
 impl Runner for Runs<'_> {
@@ -205,7 +205,7 @@ mod tests {
     /// Fails where a crash of `n1` comes before a pause of `n2`, and three of the operations take place. The faults
     /// are drawn.
     struct Pair {
-        takes_faults: bool,
+        accepts_faults: bool,
     }
 
     impl Pair {
@@ -242,19 +242,19 @@ mod tests {
             }
         }
 
-        fn rare_states(&self) -> &'static [&'static str] {
+        fn coverage_points(&self) -> &'static [&'static str] {
             &[]
         }
 
-        fn takes_faults(&self) -> bool {
-            self.takes_faults
+        fn accepts_faults(&self) -> bool {
+            self.accepts_faults
         }
 
         fn run(&self, seed: u64, options: &Options) -> Outcome {
             let schedule = options.faults.clone().unwrap_or_else(|| Self::draw(seed));
             let all = (0..100).map(|number| OperationId {
                 host: NodeIndex(0),
-                life: 0,
+                boot: 0,
                 number,
             });
             let allowed = |id: &OperationId| {
@@ -290,7 +290,9 @@ mod tests {
         (code, String::from_utf8(out).unwrap())
     }
 
-    const PAIR: Pair = Pair { takes_faults: true };
+    const PAIR: Pair = Pair {
+        accepts_faults: true,
+    };
 
     #[test]
     fn a_failure_shrinks_to_the_two_faults_that_it_needs() {
@@ -321,7 +323,7 @@ mod tests {
     #[test]
     fn what_cannot_be_made_smaller_is_refused() {
         let fixed = Pair {
-            takes_faults: false,
+            accepts_faults: false,
         };
         let passes = (0..).find(|seed| PAIR.run(*seed, &Options::default()).failure.is_none());
         let passes = format!("shrink pair --seed {}", passes.unwrap());

@@ -46,11 +46,11 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[]
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         cfg!(feature = "full")
     }
 
@@ -70,7 +70,7 @@ impl<F: Fn(u64) -> Simulation + Sync> Scenario for Simulated<F> {
 pub fn run_simulation(simulation: Simulation, options: &Options) -> Outcome {
     let mut simulation = simulation.record_lines(options.lines.clone());
     if let Some(faults) = &options.faults {
-        simulation = simulation.struck_by(faults.clone());
+        simulation = simulation.with_fault_schedule(faults.clone());
     }
     if let Some(operations) = &options.operations {
         simulation = simulation.only_operations(operations.clone());
@@ -79,7 +79,7 @@ pub fn run_simulation(simulation: Simulation, options: &Options) -> Outcome {
         simulation = simulation.for_at_most(limit);
     }
     #[cfg(feature = "full")]
-    if options.full_depth {
+    if options.full_stack {
         simulation = simulation.over_quic();
     }
     let (report, cause) = match simulation.run() {

@@ -21,7 +21,7 @@ impl Scenario for Brittle {
         "every seventh seed fails, every eleventh panics"
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         false
     }
 
@@ -33,7 +33,7 @@ impl Scenario for Brittle {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &["a seed above two", "a seed above a hundred"]
     }
 
@@ -52,7 +52,7 @@ impl Scenario for Brittle {
         Outcome {
             trace,
             simulated: Duration::from_secs(60),
-            drawn: vec!["nothing".to_owned()],
+            generated: vec!["nothing".to_owned()],
             coverage,
             failure: (seed % 7 == 6).then(|| "the seed is brittle".to_owned()),
             ..Outcome::default()
@@ -76,7 +76,7 @@ impl Scenario for Fickle {
         Brittle.nodes()
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[]
     }
 
@@ -241,7 +241,7 @@ fn what_makes_no_sense_is_refused_with_exit_code_two() {
         "run brittle --seeds 3..3",
         "run brittle --jobs 0",
         "run brittle --nodes 1",
-        "run brittle --full-depth",
+        "run brittle --full-stack",
         "replay brittle",
         "replay brittle --seed x",
         "replay brittle --seed 1 --dump=7",
@@ -303,7 +303,7 @@ impl Scenario for Excused {
         Brittle.nodes()
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[]
     }
 

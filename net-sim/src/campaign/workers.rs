@@ -37,7 +37,7 @@ pub struct Finished<R> {
     /// What came of it.
     pub result: R,
     /// Time of one processor that it took.
-    pub taken: Duration,
+    pub elapsed: Duration,
 }
 
 impl<R> std::fmt::Debug for Finished<R> {
@@ -63,7 +63,7 @@ pub fn for_each_seed<R: Send, E>(
         Finished {
             seed,
             result,
-            taken: stopwatch.processor_time(),
+            elapsed: stopwatch.cpu_time(),
         }
     };
     run_seeds(ordered, jobs, timed, finished)

@@ -101,7 +101,7 @@ fn told(error: &SimulationError, left: &SimulationError, reduced: &Reduced) -> S
         }
     }
     let faults = reduced.faults.events.iter();
-    let faults = faults.map(|event| (event.at, event.fault.told(hosts)));
+    let faults = faults.map(|event| (event.at, event.fault.describe(hosts)));
     let operations = reduced::told(&left.report.operations, hosts);
     let mut lines: Vec<_> = faults.chain(operations).collect();
     lines.sort_by_key(|(at, _)| *at);

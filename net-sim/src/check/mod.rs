@@ -39,7 +39,7 @@ const LOG: &str = "debug";
 /// ```
 ///
 /// The panic names the lowest seed that failed, and the command that runs it again. It says which faults, hosts and
-/// [operations](crate::takes_place) the failure takes: what else there was in the run is left out, as far as that can be found within 20 s. What is
+/// [operations](crate::operation_enabled) the failure takes: what else there was in the run is left out, as far as that can be found within 20 s. What is
 /// left is a file that replays, and a page that shows what each host did. The first seed is run twice, which finds applications that no seed can
 /// replay.
 ///
@@ -207,7 +207,7 @@ fn last_words(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::takes_place;
+    use crate::operation_enabled;
 
     /// A run that fails from the fourth seed on, for want of others.
     #[expect(clippy::disallowed_methods, reason = "an application may do so")]
@@ -215,9 +215,9 @@ mod tests {
         Simulation::new(seed)
             .host("alice", |network| async move {
                 for number in 0..8 {
-                    takes_place(format_args!("count to {number}"));
+                    operation_enabled(format_args!("count to {number}"));
                 }
-                if !takes_place("look around") {
+                if !operation_enabled("look around") {
                     return Ok(());
                 }
                 let mut catalog = network.discovery().catalog_watch();

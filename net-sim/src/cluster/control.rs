@@ -131,7 +131,7 @@ impl Control {
 
     /// Packets from the first to the second do not arrive any more; the other way they do.
     pub fn partition_oneway(&self, from: impl HostNames, to: impl HostNames) {
-        self.ask(Fault::Cut(self.nodes(from), self.nodes(to)));
+        self.ask(Fault::PartitionOneWay(self.nodes(from), self.nodes(to)));
     }
 
     /// The hosts on both sides reach each other again.
@@ -141,7 +141,7 @@ impl Control {
 
     /// Packets from the first to the second arrive again.
     pub fn repair_oneway(&self, from: impl HostNames, to: impl HostNames) {
-        self.ask(Fault::Mend(self.nodes(from), self.nodes(to)));
+        self.ask(Fault::RepairOneWay(self.nodes(from), self.nodes(to)));
     }
 
     /// All hosts reach each other again.
@@ -241,10 +241,10 @@ impl Control {
 
     /// So many bits of each file on the disks of the hosts change, wherever: a medium rots. A node notices it when it is started the next time, where the
     /// bits are of something that it has written.
-    pub fn rot(&self, hosts: impl HostNames, bits: u32) {
+    pub fn corrupt(&self, hosts: impl HostNames, bits: u32) {
         self.nodes(hosts)
             .into_iter()
-            .for_each(|node| self.ask(Fault::Rot(node, bits)));
+            .for_each(|node| self.ask(Fault::Corrupt(node, bits)));
     }
 
     /// The disks of the hosts take so many times as long from now on; 1 is their own pace.
@@ -285,13 +285,13 @@ impl Control {
 
     /// Lets nodes that resolve the host name `name` find `host` from now on. Until then a name is that of the host that is
     /// called so.
-    pub fn point(&self, name: &str, host: &str) {
+    pub fn point_dns(&self, name: &str, host: &str) {
         let node = self.node(host);
         self.0.lock().names.insert(name.to_owned(), node);
     }
 
     /// Lets any fault strike.
-    pub fn strike(&self, fault: Fault) {
+    pub fn inject(&self, fault: Fault) {
         self.ask(fault);
     }
 

@@ -40,7 +40,7 @@ impl Effects {
             self.at_work.insert(at, number);
         };
         match fault {
-            Fault::Cut(from, to) => cut(from, to, &mut works),
+            Fault::PartitionOneWay(from, to) => cut(from, to, &mut works),
             Fault::Partition(left, right) => {
                 cut(left, right, &mut works);
                 cut(right, left, &mut works);
@@ -61,10 +61,10 @@ impl Effects {
             | Fault::Jump(..)
             | Fault::ForgetMappings(_)
             | Fault::Relocate(_)
-            | Fault::Rot(..) => self.touched[number] = u64::from(is_up),
-            Fault::Mend(..)
+            | Fault::Corrupt(..) => self.touched[number] = u64::from(is_up),
+            Fault::RepairOneWay(..)
             | Fault::Repair(..)
-            | Fault::EndCut(..)
+            | Fault::EndPartitionOneWay(..)
             | Fault::EndPartition(..)
             | Fault::RepairAll
             | Fault::Restart(_)
@@ -82,7 +82,7 @@ impl Effects {
     /// A packet was lost, doubled or changed.
     pub(super) fn packet(&mut self, from: NodeIndex, to: NodeIndex, network: &FaultLayer) {
         let path = At::Path(from, to);
-        let at = if network.is_cut(from, to) {
+        let at = if network.is_partitioned(from, to) {
             At::Cut(from, to)
         } else if self.at_work.contains_key(&path) {
             path

@@ -71,7 +71,7 @@ pub use log::SimulatedTime;
 pub(crate) use log::{Fields, log_to_stderr};
 pub use nat::Nat;
 pub(crate) use operations::SCRIPT;
-pub use operations::{Operation, OperationId, takes_place};
+pub use operations::{Operation, OperationId, operation_enabled};
 pub(crate) use panics::quietly;
 pub(crate) use pulse::Pulse;
 pub use report::Report;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use smalti_core::discovery::PeerAddr;
-use smalti_core::runtime::{BoxFuture, Nearby, Presence};
+use smalti_core::runtime::{BoxFuture, LocalDiscovery, Presence};
 
 use super::state::{Life, Run};
 use super::waiting::sleep;
@@ -64,7 +64,7 @@ impl SimNearby {
                 && self.seen.get(node) != Some(&shown.life.life)
                 && shown.presence.network == network
                 && state.is_live(shown.life)
-                && !state.faults.is_cut(**node, self.life.node);
+                && !state.faults.is_partitioned(**node, self.life.node);
             is_new && {
                 let lives = (self.life.life, shown.life.life);
                 let pair = format!("host {} sees {} {lives:?}", self.life.node.0, node.0);
@@ -84,7 +84,7 @@ impl SimNearby {
     }
 }
 
-impl Nearby for SimNearby {
+impl LocalDiscovery for SimNearby {
     fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
         Box::pin(async {
             loop {
@@ -96,7 +96,7 @@ impl Nearby for SimNearby {
         })
     }
 
-    fn sees_within(&self) -> Duration {
+    fn discovery_delay(&self) -> Duration {
         SEEN_WITHIN
     }
 }
@@ -104,12 +104,12 @@ impl Nearby for SimNearby {
 /// A search that finds nobody.
 pub(super) struct Nobody;
 
-impl Nearby for Nobody {
+impl LocalDiscovery for Nobody {
     fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
         Box::pin(std::future::pending())
     }
 
-    fn sees_within(&self) -> Duration {
+    fn discovery_delay(&self) -> Duration {
         Duration::ZERO
     }
 }

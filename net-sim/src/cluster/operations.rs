@@ -19,7 +19,7 @@ pub struct OperationId {
     /// The host; the last number there is for the script.
     pub host: NodeIndex,
     /// How often the host had been started again.
-    pub life: u32,
+    pub boot: u32,
     /// How many operations that life had asked for before.
     pub number: u32,
 }
@@ -63,7 +63,7 @@ impl Operations {
 /// # async fn transfer(_: &Transfer) {}
 /// # async fn application(transfers: Vec<Transfer>) {
 /// for it in &transfers {
-///     if smalti_sim::takes_place(format_args!("transfer {}", it.0)) {
+///     if smalti_sim::operation_enabled(format_args!("transfer {}", it.0)) {
 ///         transfer(it).await;
 ///     }
 /// }
@@ -71,7 +71,7 @@ impl Operations {
 /// ```
 ///
 /// The text is in the log, in the timeline, and in what `check` says of a failure. Outside of a simulation everything takes place.
-pub fn takes_place(operation: impl fmt::Display) -> bool {
+pub fn operation_enabled(operation: impl fmt::Display) -> bool {
     let Some(run) = CurrentRun::get() else {
         return true;
     };
@@ -85,7 +85,11 @@ pub fn takes_place(operation: impl fmt::Display) -> bool {
         let asked = state.operations.asked.entry((host, life)).or_default();
         let number = *asked;
         *asked += 1;
-        let id = OperationId { host, life, number };
+        let id = OperationId {
+            host,
+            boot: life,
+            number,
+        };
         let allowed = state.operations.allowed.as_ref();
         if allowed.is_some_and(|allowed| !allowed.contains(&id)) {
             return false;

@@ -3,7 +3,7 @@
 use rand_chacha::ChaCha8Rng;
 
 use super::current::CurrentRun;
-use super::operations::takes_place;
+use super::operations::operation_enabled;
 use crate::rng::chance;
 
 /// How many runs in a million a point is live in, and how often it happens there.
@@ -30,5 +30,5 @@ pub(super) fn decide(name: &'static str) -> bool {
         });
         point.is_live && chance(&mut point.rng, HAPPENS_PPM)
     };
-    happens && takes_place(format_args!("buggify: {name}"))
+    happens && operation_enabled(format_args!("buggify: {name}"))
 }

@@ -25,7 +25,7 @@ pub struct Report {
     /// How much each of the faults has touched: packets, calls of a disk, tasks that were held up. Zero for what did nothing, such as a partition under which
     /// nobody spoke, and for what only ends another.
     pub effects: Vec<u64>,
-    /// The operations that took place, as [`takes_place`](crate::takes_place) was asked for them.
+    /// The operations that took place, as [`operation_enabled`](crate::operation_enabled) was asked for them.
     pub operations: Vec<Operation>,
     /// The [rare states](crate::reached()) that were reached.
     pub coverage: Coverage,
@@ -37,7 +37,7 @@ impl Report {
     /// The faults that have changed nothing: they came too late, or where nobody was. What only ends another fault is none.
     pub fn idle_faults(&self) -> impl Iterator<Item = &FaultEvent> {
         let all = self.faults.iter().zip(&self.effects);
-        let idle = all.filter(|(event, touched)| **touched == 0 && event.is_harm());
+        let idle = all.filter(|(event, touched)| **touched == 0 && event.is_disruptive());
         idle.map(|(event, _)| event)
     }
 

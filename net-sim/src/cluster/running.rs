@@ -91,7 +91,7 @@ impl<'a> Running<'a> {
         }
         let reduced = simulation.reduced.as_ref();
         let mut coverage = Coverage::default();
-        for state in &simulation.rare_states {
+        for state in &simulation.coverage_points {
             coverage.expect(state);
         }
         let run = Run::new(RunState {
@@ -346,7 +346,7 @@ impl<'a> Running<'a> {
         if now > SimTime::ZERO && tracing::enabled!(tracing::Level::INFO) {
             let hosts = self.simulation.hosts.iter();
             let hosts: Vec<_> = hosts.map(|host| host.name.clone()).collect();
-            tracing::info!("fault: {}", fault.told(&hosts));
+            tracing::info!("fault: {}", fault.describe(&hosts));
         }
         if fault.node().is_some_and(|node| !self.takes_part(node)) {
             return;
@@ -372,11 +372,11 @@ impl<'a> Running<'a> {
             Fault::Drift(node, ppm) => self.run.lock().host_mut(node).clock.set_drift(now, ppm),
             Fault::Jump(node, micros) => self.run.lock().host_mut(node).clock.jump(micros),
             // The fault layer has taken note.
-            Fault::Cut(..)
+            Fault::PartitionOneWay(..)
             | Fault::Partition(..)
-            | Fault::Mend(..)
+            | Fault::RepairOneWay(..)
             | Fault::Repair(..)
-            | Fault::EndCut(..)
+            | Fault::EndPartitionOneWay(..)
             | Fault::EndPartition(..)
             | Fault::RepairAll
             | Fault::Links(_)
@@ -384,7 +384,7 @@ impl<'a> Running<'a> {
             Fault::FailSync(node) => self.disk(node).fail_next_sync(),
             Fault::FailWrite(node) => self.disk(node).fail_next_write(),
             Fault::FailRead(node) => self.disk(node).fail_next_read(),
-            Fault::Rot(node, bits) => self.run.lock().host(node).disk.rot(bits),
+            Fault::Corrupt(node, bits) => self.run.lock().host(node).disk.rot(bits),
             Fault::SlowDisk(node, times) => self.disk(node).slow_down(times),
             Fault::FillDisk(node) => self.disk(node).set_full(true),
             Fault::FreeDisk(node) => self.disk(node).set_full(false),

@@ -14,8 +14,8 @@ use smalti_consensus::StorageError;
 use smalti_core::discovery::HostAddr;
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
-    BindError, BlockingWork, BoxFuture, Clock, DirectoryKeys, Endpoint, EndpointConfig, Entropy,
-    Nearby, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
+    BindError, BlockingWork, BoxFuture, Clock, DhtKeys, Endpoint, EndpointConfig, Entropy,
+    LocalDiscovery, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
 };
 
 use super::alarm::Alarm;
@@ -190,7 +190,7 @@ impl Transport for SimRuntime {
         })
     }
 
-    /// Resolves the names of hosts and deployments, and those set with `Control::point`.
+    /// Resolves the names of hosts and deployments, and those set with `Control::point_dns`.
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
         let found = deployment::resolve(&mut self.run.lock(), self.life, host.name());
         let with_port = |ip| SocketAddr::new(ip, host.port());
@@ -205,7 +205,7 @@ impl Transport for SimRuntime {
         Some(self.run.lock().host(self.life.node).name.to_string())
     }
 
-    fn search_nearby(&self, presence: Presence) -> io::Result<Box<dyn Nearby>> {
+    fn search_mdns(&self, presence: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
         if !self.run.lock().are_near {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -214,11 +214,11 @@ impl Transport for SimRuntime {
     }
 
     /// Those that are found in the directory are found nearby too, and nobody where hosts have bootstrap peers.
-    fn search_directory(
+    fn search_dht(
         &self,
         presence: Presence,
-        _keys: DirectoryKeys,
-    ) -> io::Result<Box<dyn Nearby>> {
+        _keys: DhtKeys,
+    ) -> io::Result<Box<dyn LocalDiscovery>> {
         match self.run.lock().are_near {
             true => Ok(Box::new(SimNearby::new(
                 self.run.clone(),

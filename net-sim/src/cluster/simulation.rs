@@ -88,7 +88,7 @@ pub struct Simulation {
     pub(super) are_near: bool,
     /// The hosts behind routers.
     nats: Vec<(String, Nat)>,
-    pub(super) rare_states: Vec<&'static str>,
+    pub(super) coverage_points: Vec<&'static str>,
     pub(super) states_may_differ: bool,
     pub(super) has_tokio_timers: bool,
     pub(super) has_stable_keys: bool,
@@ -125,7 +125,7 @@ impl Simulation {
             operations: None,
             are_near: false,
             nats: Vec::new(),
-            rare_states: Vec::new(),
+            coverage_points: Vec::new(),
             states_may_differ: false,
             has_tokio_timers: true,
             has_stable_keys: false,
@@ -284,7 +284,7 @@ impl Simulation {
     /// As [`service_with`](Self::service_with), of an application that is told why its node could not be started, such as
     /// for a disk that failed meanwhile. Elsewhere that fails the run.
     #[must_use]
-    pub fn service_that_starts<F>(
+    pub fn service_with_start_errors<F>(
         self,
         name: &str,
         configure: impl Fn(NetworkBuilder) -> NetworkBuilder + 'static,
@@ -341,7 +341,7 @@ impl Simulation {
 
     /// Lets exactly these faults strike, and none that the script asks for: [those of an earlier run](Report::fault_schedule), or some of them.
     #[must_use]
-    pub fn struck_by(mut self, schedule: FaultSchedule) -> Self {
+    pub fn with_fault_schedule(mut self, schedule: FaultSchedule) -> Self {
         self.heeds_script = false;
         self.fault_schedule(schedule)
     }
@@ -351,7 +351,7 @@ impl Simulation {
     pub(crate) fn reduced_to(mut self, reduced: &Reduced) -> Self {
         self.reduced = Some(reduced.clone());
         self.only_operations(reduced.operations.clone())
-            .struck_by(reduced.faults.clone())
+            .with_fault_schedule(reduced.faults.clone())
     }
 
     /// Lets the run last no longer than this, and than it does anyway.
@@ -381,8 +381,8 @@ impl Simulation {
 
     /// Names states that matter and are seldom [reached](crate::reached()). [`check`](crate::check()) and campaigns say which of them no seed has reached.
     #[must_use]
-    pub fn rare_states(mut self, states: impl IntoIterator<Item = &'static str>) -> Self {
-        self.rare_states.extend(states);
+    pub fn coverage_points(mut self, states: impl IntoIterator<Item = &'static str>) -> Self {
+        self.coverage_points.extend(states);
         self
     }
 
@@ -394,7 +394,7 @@ impl Simulation {
         self
     }
 
-    /// Lets only these [operations](crate::takes_place) take place, such as those of an [earlier run](Report::operations), or some of them.
+    /// Lets only these [operations](crate::operation_enabled) take place, such as those of an [earlier run](Report::operations), or some of them.
     #[must_use]
     pub fn only_operations(mut self, operations: BTreeSet<OperationId>) -> Self {
         self.operations = Some(operations);

@@ -310,7 +310,7 @@ impl SimDisk {
     /// Flips `count` bits of a file, wherever, in what is durable. Where they are: byte offsets.
     ///
     /// None where there is no such file, or it is empty.
-    pub fn rot(&self, name: &str, count: usize) -> Vec<u64> {
+    pub fn corrupt(&self, name: &str, count: usize) -> Vec<u64> {
         let mut state = self.lock();
         let Some(file) = state.files.get(name).cloned() else {
             return Vec::new();
@@ -330,7 +330,7 @@ impl SimDisk {
     pub(crate) fn rot_all(&self, count: u32) {
         let names: Vec<String> = self.lock().files.keys().cloned().collect();
         for name in names {
-            self.rot(&name, count as usize);
+            self.corrupt(&name, count as usize);
         }
     }
 

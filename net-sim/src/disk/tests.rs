@@ -198,14 +198,14 @@ fn bits_rot_where_they_are_said_to() {
     disk.flip_bit(NAME, 5, 7);
     assert_eq!(disk.contents(NAME).unwrap()[5], before[5] ^ 0x80);
     disk.flip_bit(NAME, 5, 7);
-    let offsets = disk.rot(NAME, 1);
+    let offsets = disk.corrupt(NAME, 1);
     let after = disk.contents(NAME).unwrap();
     let differing = (0..after.len()).filter(|at| after[*at] != before[*at]);
     // What is not yet written cannot have rotted.
     let is_unwritten = (512..3 * 512).contains(&(offsets[0] as usize));
     let expected = if is_unwritten { vec![] } else { offsets };
     assert!(differing.map(|at| at as u64).eq(expected));
-    assert_eq!(disk.rot("missing", 1), [0; 0]);
+    assert_eq!(disk.corrupt("missing", 1), [0; 0]);
 }
 
 #[test]

@@ -74,17 +74,17 @@ impl FaultLayer {
     /// Makes the changes to the network that `fault` stands for; faults of nodes change nothing here.
     pub fn apply(&mut self, fault: &Fault) {
         match fault {
-            Fault::Cut(from, to) => self.cuts.cut(from, to),
+            Fault::PartitionOneWay(from, to) => self.cuts.cut(from, to),
             Fault::Partition(left, right) => {
                 self.cuts.cut(left, right);
                 self.cuts.cut(right, left);
             }
-            Fault::Mend(from, to) => self.cuts.mend(from, to),
+            Fault::RepairOneWay(from, to) => self.cuts.mend(from, to),
             Fault::Repair(left, right) => {
                 self.cuts.mend(left, right);
                 self.cuts.mend(right, left);
             }
-            Fault::EndCut(from, to) => self.cuts.end_cut(from, to),
+            Fault::EndPartitionOneWay(from, to) => self.cuts.end_cut(from, to),
             Fault::EndPartition(left, right) => {
                 self.cuts.end_cut(left, right);
                 self.cuts.end_cut(right, left);
@@ -105,7 +105,7 @@ impl FaultLayer {
             | Fault::FailSync(_)
             | Fault::FailWrite(_)
             | Fault::FailRead(_)
-            | Fault::Rot(..)
+            | Fault::Corrupt(..)
             | Fault::SlowDisk(..)
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)
@@ -116,7 +116,7 @@ impl FaultLayer {
 
     /// Whether packets from `from` do not arrive at `to`.
     #[must_use]
-    pub fn is_cut(&self, from: NodeIndex, to: NodeIndex) -> bool {
+    pub fn is_partitioned(&self, from: NodeIndex, to: NodeIndex) -> bool {
         self.cuts.contains(from, to)
     }
 
@@ -155,7 +155,7 @@ impl FaultLayer {
             let draw = self.corrupt.next_u64();
             (draw >> 8, (draw as u8).max(1))
         });
-        let lost = chance(&mut self.loss, links.loss_ppm) || self.is_cut(from, to);
+        let lost = chance(&mut self.loss, links.loss_ppm) || self.is_partitioned(from, to);
         if lost {
             return Copies::default();
         }
@@ -420,16 +420,20 @@ mod tests {
     #[test]
     fn cuts_are_one_way_and_are_mended_one_by_one() {
         let mut layer = layer(LinkFaults::default());
-        layer.apply(&Fault::Cut(vec![A], vec![B, FAR]));
-        assert!(layer.is_cut(A, B) && layer.is_cut(A, FAR) && !layer.is_cut(B, A));
+        layer.apply(&Fault::PartitionOneWay(vec![A], vec![B, FAR]));
+        assert!(
+            layer.is_partitioned(A, B)
+                && layer.is_partitioned(A, FAR)
+                && !layer.is_partitioned(B, A)
+        );
         assert_eq!(layer.packet(SimTime::ZERO, A, B, 1), Copies::default());
         assert!(layer.packet(SimTime::ZERO, B, A, 1).first.is_some());
-        layer.apply(&Fault::Mend(vec![A], vec![FAR]));
-        assert!(layer.is_cut(A, B) && !layer.is_cut(A, FAR));
+        layer.apply(&Fault::RepairOneWay(vec![A], vec![FAR]));
+        assert!(layer.is_partitioned(A, B) && !layer.is_partitioned(A, FAR));
         layer.apply(&Fault::Partition(vec![A], vec![B]));
-        assert!(layer.is_cut(B, A));
+        assert!(layer.is_partitioned(B, A));
         layer.apply(&Fault::RepairAll);
-        assert!(!layer.is_cut(A, B) && !layer.is_cut(B, A));
+        assert!(!layer.is_partitioned(A, B) && !layer.is_partitioned(B, A));
     }
 
     #[test]
@@ -438,17 +442,25 @@ mod tests {
         let mut layer = layer(LinkFaults::default());
         layer.apply(&Fault::Partition(left.clone(), right.clone()));
         layer.apply(&Fault::Partition(vec![A], vec![B]));
-        layer.apply(&Fault::Cut(vec![B], vec![A]));
+        layer.apply(&Fault::PartitionOneWay(vec![B], vec![A]));
         layer.apply(&Fault::EndPartition(vec![A], vec![B]));
-        assert!(layer.is_cut(A, B) && layer.is_cut(B, A) && layer.is_cut(FAR, B));
+        assert!(
+            layer.is_partitioned(A, B)
+                && layer.is_partitioned(B, A)
+                && layer.is_partitioned(FAR, B)
+        );
         layer.apply(&Fault::EndPartition(left, right));
-        assert!(!layer.is_cut(A, B) && layer.is_cut(B, A) && !layer.is_cut(FAR, B));
-        layer.apply(&Fault::EndCut(vec![B], vec![A]));
-        assert!(!layer.is_cut(B, A));
+        assert!(
+            !layer.is_partitioned(A, B)
+                && layer.is_partitioned(B, A)
+                && !layer.is_partitioned(FAR, B)
+        );
+        layer.apply(&Fault::EndPartitionOneWay(vec![B], vec![A]));
+        assert!(!layer.is_partitioned(B, A));
         // An end too many is none of a cut to come.
-        layer.apply(&Fault::EndCut(vec![B], vec![A]));
-        layer.apply(&Fault::Cut(vec![B], vec![A]));
-        assert!(layer.is_cut(B, A));
+        layer.apply(&Fault::EndPartitionOneWay(vec![B], vec![A]));
+        layer.apply(&Fault::PartitionOneWay(vec![B], vec![A]));
+        assert!(layer.is_partitioned(B, A));
     }
 
     #[test]
@@ -457,10 +469,10 @@ mod tests {
         for _ in 0..3 {
             layer.apply(&Fault::Partition(vec![A], vec![B, FAR]));
         }
-        layer.apply(&Fault::Mend(vec![A], vec![B]));
-        assert!(!layer.is_cut(A, B) && layer.is_cut(B, A));
+        layer.apply(&Fault::RepairOneWay(vec![A], vec![B]));
+        assert!(!layer.is_partitioned(A, B) && layer.is_partitioned(B, A));
         layer.apply(&Fault::Repair(vec![A], vec![B]));
-        assert!(!layer.is_cut(B, A) && layer.is_cut(A, FAR));
+        assert!(!layer.is_partitioned(B, A) && layer.is_partitioned(A, FAR));
     }
 
     #[test]

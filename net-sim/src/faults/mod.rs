@@ -100,16 +100,19 @@ impl LinkFaults {
 pub enum Fault {
     /// No packet from any of the first nodes to any of the second arrives, until repaired. The other
     /// direction is not touched. Packets sent before still arrive.
-    Cut(Vec<NodeIndex>, Vec<NodeIndex>),
+    #[serde(rename = "Cut")]
+    PartitionOneWay(Vec<NodeIndex>, Vec<NodeIndex>),
     /// The first nodes and the second do not reach each other, until repaired.
     Partition(Vec<NodeIndex>, Vec<NodeIndex>),
     /// Packets from the first nodes to the second arrive again, however often they were cut off.
-    Mend(Vec<NodeIndex>, Vec<NodeIndex>),
+    #[serde(rename = "Mend")]
+    RepairOneWay(Vec<NodeIndex>, Vec<NodeIndex>),
     /// The first nodes and the second reach each other again, however often they were cut off.
     Repair(Vec<NodeIndex>, Vec<NodeIndex>),
-    /// One [`Cut`](Self::Cut) of the same nodes is over: packets arrive again where no other fault
+    /// One [`PartitionOneWay`](Self::PartitionOneWay) of the same nodes is over: packets arrive again where no other fault
     /// has cut the path too.
-    EndCut(Vec<NodeIndex>, Vec<NodeIndex>),
+    #[serde(rename = "EndCut")]
+    EndPartitionOneWay(Vec<NodeIndex>, Vec<NodeIndex>),
     /// One [`Partition`](Self::Partition) of the same nodes is over: they reach each other again
     /// where no other fault has cut the path too.
     EndPartition(Vec<NodeIndex>, Vec<NodeIndex>),
@@ -144,7 +147,8 @@ pub enum Fault {
     /// The next time something is read from the node's disk, that fails.
     FailRead(NodeIndex),
     /// So many bits of each file on the node's disk change, wherever.
-    Rot(NodeIndex, u32),
+    #[serde(rename = "Rot")]
+    Corrupt(NodeIndex, u32),
     /// The node's disk takes so many times as long from now on; 1 is its own pace.
     SlowDisk(NodeIndex, u32),
     /// The node's disk is full.
@@ -173,17 +177,17 @@ impl Fault {
             | Self::FailSync(node)
             | Self::FailWrite(node)
             | Self::FailRead(node)
-            | Self::Rot(node, _)
+            | Self::Corrupt(node, _)
             | Self::SlowDisk(node, _)
             | Self::FillDisk(node)
             | Self::FreeDisk(node)
             | Self::ForgetMappings(node)
             | Self::Relocate(node) => Some(*node),
-            Self::Cut(..)
+            Self::PartitionOneWay(..)
             | Self::Partition(..)
-            | Self::Mend(..)
+            | Self::RepairOneWay(..)
             | Self::Repair(..)
-            | Self::EndCut(..)
+            | Self::EndPartitionOneWay(..)
             | Self::EndPartition(..)
             | Self::RepairAll
             | Self::Links(_)
@@ -195,7 +199,7 @@ impl Fault {
 impl Fault {
     /// The fault in words, with nodes called by their names, as far as `hosts` has them.
     #[must_use]
-    pub fn told<N: AsRef<str>>(&self, hosts: &[N]) -> String {
+    pub fn describe<N: AsRef<str>>(&self, hosts: &[N]) -> String {
         let name = |node: NodeIndex| match hosts.get(node.0 as usize) {
             Some(name) => name.as_ref().to_owned(),
             None => node.to_string(),
@@ -205,11 +209,11 @@ impl Fault {
             names.join(",")
         };
         match self {
-            Self::Cut(from, to) => format!("cut {} -> {}", list(from), list(to)),
+            Self::PartitionOneWay(from, to) => format!("cut {} -> {}", list(from), list(to)),
             Self::Partition(left, right) => format!("partition {} | {}", list(left), list(right)),
-            Self::Mend(from, to) => format!("mend {} -> {}", list(from), list(to)),
+            Self::RepairOneWay(from, to) => format!("mend {} -> {}", list(from), list(to)),
             Self::Repair(left, right) => format!("repair {} | {}", list(left), list(right)),
-            Self::EndCut(from, to) => format!("end cut {} -> {}", list(from), list(to)),
+            Self::EndPartitionOneWay(from, to) => format!("end cut {} -> {}", list(from), list(to)),
             Self::EndPartition(left, right) => {
                 format!("end partition {} | {}", list(left), list(right))
             }
@@ -237,7 +241,9 @@ impl Fault {
             Self::FailSync(node) => format!("fail the next sync of {}", name(*node)),
             Self::FailWrite(node) => format!("fail the next write of {}", name(*node)),
             Self::FailRead(node) => format!("fail the next read of {}", name(*node)),
-            Self::Rot(node, bits) => format!("flip {bits} bits of each file of {}", name(*node)),
+            Self::Corrupt(node, bits) => {
+                format!("flip {bits} bits of each file of {}", name(*node))
+            }
             Self::SlowDisk(node, times) => {
                 format!("slow the disk of {} down {times} times", name(*node))
             }
@@ -251,7 +257,7 @@ impl Fault {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.told::<&str>(&[]))
+        f.write_str(&self.describe::<&str>(&[]))
     }
 }
 
@@ -267,15 +273,15 @@ pub struct FaultEvent {
 impl FaultEvent {
     /// Whether something goes wrong by it, and not right again. How the network is at first is no fault.
     #[must_use]
-    pub fn is_harm(&self) -> bool {
+    pub fn is_disruptive(&self) -> bool {
         match self.fault {
             Fault::Links(_) => self.at > SimTime::ZERO,
             Fault::SlowDisk(_, times) => times > 1,
             Fault::SlowNode(_, cost) => !cost.is_zero(),
             Fault::Drift(_, ppm) => ppm != 0,
-            Fault::Mend(..)
+            Fault::RepairOneWay(..)
             | Fault::Repair(..)
-            | Fault::EndCut(..)
+            | Fault::EndPartitionOneWay(..)
             | Fault::EndPartition(..)
             | Fault::RepairAll
             | Fault::Restart(_)

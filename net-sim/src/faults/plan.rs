@@ -193,8 +193,8 @@ impl FaultPlan {
             class("fault/one way", &self.one_way, &mut |rng, _| {
                 let (from, to) = split(rng, nodes);
                 (
-                    Fault::Cut(from.clone(), to.clone()),
-                    Some(Fault::EndCut(from, to)),
+                    Fault::PartitionOneWay(from.clone(), to.clone()),
+                    Some(Fault::EndPartitionOneWay(from, to)),
                 )
             });
             class("fault/flapping", &self.flapping, &mut |rng, _| {

@@ -38,24 +38,24 @@ impl<M: Model> Checker<M> {
 
     /// Judges `history`, key by key. The verdict is about the first key, in their order, that has no
     /// order of its operations; if there is none, about the first that was not decided.
-    pub fn check(&self, history: &HistoryOf<M>) -> Verdict<M> {
+    pub fn check(&self, history: &HistoryOf<M>) -> CheckResult<M> {
         let mut keys: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for operation in history.operations() {
             let key = self.model.key(operation.op());
             keys.entry(key).or_default().push(operation);
         }
-        let mut verdict = Verdict::Linearizable;
+        let mut verdict = CheckResult::Linearizable;
         for (key, operations) in keys {
             let part = Part::new(key, operations);
             match self.search(&part) {
                 Found::Orders(_) => {}
                 Found::None(good) => {
                     let example = CounterExample::new(&self.model, &part, good, self.steps_max);
-                    return Verdict::NotLinearizable(Box::new(example));
+                    return CheckResult::NotLinearizable(Box::new(example));
                 }
                 Found::Undecided => {
                     if verdict.is_linearizable() {
-                        verdict = Verdict::Undecided {
+                        verdict = CheckResult::Undecided {
                             operations: part.operations.len(),
                             key: part.key,
                             steps: self.steps_max,
@@ -101,7 +101,7 @@ impl<M: Model> Checker<M> {
 /// What a check came to.
 #[derive(Clone, Debug)]
 #[must_use]
-pub enum Verdict<M: Model> {
+pub enum CheckResult<M: Model> {
     /// There is an order that explains all outputs.
     Linearizable,
     /// There is none.
@@ -117,7 +117,7 @@ pub enum Verdict<M: Model> {
     },
 }
 
-impl<M: Model> Verdict<M> {
+impl<M: Model> CheckResult<M> {
     /// Whether there certainly is an order.
     #[must_use]
     pub const fn is_linearizable(&self) -> bool {
@@ -135,7 +135,7 @@ impl<M: Model> Verdict<M> {
     }
 }
 
-impl<M: Model> fmt::Display for Verdict<M> {
+impl<M: Model> fmt::Display for CheckResult<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Linearizable => write!(f, "linearizable"),

@@ -4,11 +4,11 @@
 //!
 //! Operations are recorded in a [`History`]. A [`Model`] says what the object is; [`Register`], [`Counter`],
 //! [`Log`] and [`Queue`] are there, and [`Keyed`] makes a map of any of them. The [`Checker`] gives a
-//! [`Verdict`], with a [`CounterExample`] where there is no such order.
+//! [`CheckResult`], with a [`CounterExample`] where there is no such order.
 //!
 //! ```
 //! use smalti_sim::history::{ClientId, History};
-//! use smalti_sim::linearizability::{Checker, Register, RegisterOp, RegisterOutput, Verdict};
+//! use smalti_sim::linearizability::{Checker, Register, RegisterOp, RegisterOutput, CheckResult};
 //! use smalti_sim::time::SimTime;
 //!
 //! let at = SimTime::from_nanos;
@@ -18,7 +18,7 @@
 //! let read = history.call(ClientId(2), RegisterOp::Read, at(20));
 //! history.returned(read, RegisterOutput::Value(0), at(30));
 //!
-//! let Verdict::NotLinearizable(example) = Checker::new(Register::new(0)).check(&history) else {
+//! let CheckResult::NotLinearizable(example) = Checker::new(Register::new(0)).check(&history) else {
 //!     panic!("a read after the write gave the value of before");
 //! };
 //! assert_eq!(example.conflict.len(), 2);
@@ -47,7 +47,7 @@
 //! - one is tried only where it [can matter](Model::can_matter) to what may come next.
 //!
 //! Deciding linearizability is NP-complete (Gibbons and Korach, 1997), so the search has a budget. What exceeds it
-//! is [`Verdict::Undecided`], which is not a pass.
+//! is [`CheckResult::Undecided`], which is not a pass.
 
 mod calls;
 mod checker;
@@ -61,7 +61,7 @@ mod shrink;
 mod tests;
 
 pub use calls::Calls;
-pub use checker::{Checker, STEPS_MAX, Verdict};
+pub use checker::{CheckResult, Checker, STEPS_MAX};
 pub use counterexample::{CounterExample, Entry};
 pub use model::{HistoryOf, Model, OperationOf};
 pub use models::{

@@ -491,8 +491,10 @@ fn live_connections_stay_and_silent_ones_time_out() {
     net.layer.apply(&Fault::RepairAll);
     net.run(Duration::from_secs(30));
     assert_eq!(net.endpoints[A].close_reason(a), None);
-    net.layer
-        .apply(&Fault::Cut(vec![NodeIndex(0)], vec![NodeIndex(1)]));
+    net.layer.apply(&Fault::PartitionOneWay(
+        vec![NodeIndex(0)],
+        vec![NodeIndex(1)],
+    ));
     net.run(Duration::from_secs(25));
     assert_eq!(
         net.endpoints[A].close_reason(a),

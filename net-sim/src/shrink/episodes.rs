@@ -35,7 +35,10 @@ fn ends(end: &Fault, begin: &Fault) -> bool {
         | (Fault::SlowNode(node, _), Fault::SlowNode(same, Duration::ZERO))
         | (Fault::SlowDisk(node, _), Fault::SlowDisk(same, 1))
         | (Fault::FillDisk(node), Fault::FreeDisk(same)) => node == same,
-        (Fault::Cut(from, to), Fault::EndCut(same, same_to) | Fault::Mend(same, same_to))
+        (
+            Fault::PartitionOneWay(from, to),
+            Fault::EndPartitionOneWay(same, same_to) | Fault::RepairOneWay(same, same_to),
+        )
         | (
             Fault::Partition(from, to),
             Fault::EndPartition(same, same_to) | Fault::Repair(same, same_to),

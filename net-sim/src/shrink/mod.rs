@@ -9,10 +9,10 @@ pub(crate) use self::search::{Failed, Runner, search};
 /// Failure-Inducing Input, 2002, section 3). `fails` says whether a run still fails with what is left.
 ///
 /// ```
-/// let left = smalti_sim::shrink::fewest((0..100).collect(), |left| left.contains(&7) && left.contains(&40));
+/// let left = smalti_sim::shrink::minimize((0..100).collect(), |left| left.contains(&7) && left.contains(&40));
 /// assert_eq!(left, [7, 40]);
 /// ```
-pub fn fewest<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     if !all.is_empty() && fails(&[]) {
         return Vec::new();
     }
@@ -63,9 +63,9 @@ mod tests {
 
     #[test]
     fn what_is_needed_stays() {
-        assert_eq!(fewest(vec![1, 2, 3], |_| true), [0; 0]);
-        assert_eq!(fewest(vec![1, 2, 3], |left| left.len() == 3), [1, 2, 3]);
-        assert_eq!(fewest((0..50).collect(), |left| left.contains(&49)), [49]);
+        assert_eq!(minimize(vec![1, 2, 3], |_| true), [0; 0]);
+        assert_eq!(minimize(vec![1, 2, 3], |left| left.len() == 3), [1, 2, 3]);
+        assert_eq!(minimize((0..50).collect(), |left| left.contains(&49)), [49]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::episodes::{episodes, kinds};
-use super::fewest;
+use super::minimize;
 use crate::NodeIndex;
 use crate::cluster::OperationId;
 use crate::faults::{Fault, FaultEvent, LinkFaults};
@@ -133,7 +133,7 @@ impl<R: Runner> Search<'_, R> {
         }
         let groups: Vec<&[usize]> = groups.values().map(Vec::as_slice).collect();
         let mut passed = 0;
-        fewest(groups, |left| {
+        minimize(groups, |left| {
             if passed >= self.patience || self.runner.is_over() {
                 return false;
             }
@@ -230,7 +230,7 @@ mod tests {
             operations: (0..100)
                 .map(|number| OperationId {
                     host: NodeIndex(number % 3),
-                    life: 0,
+                    boot: 0,
                     number,
                 })
                 .collect(),

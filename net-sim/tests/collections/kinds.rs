@@ -146,7 +146,7 @@ fn a_queue_is_ordered_by_priority_from_both_ends() {
         queue.insert(5, text("a"), 50).await?;
         queue.insert(3, text("b"), 30).await?;
         let inserted = queue.insert(4, text("a"), 40).await?;
-        assert_eq!(inserted.former, Some((5, 50)));
+        assert_eq!(inserted.previous, Some((5, 50)));
         assert_eq!(*queue.update_priority(text("b"), 9).await?, Some(3));
         assert_eq!(*queue.update_priority(text("x"), 9).await?, None);
         assert_eq!(*queue.update_value(text("b"), 90).await?, Some(30));
@@ -170,7 +170,7 @@ fn a_queue_is_ordered_by_priority_from_both_ends() {
         assert_eq!(
             inserted,
             Inserted {
-                former: None,
+                previous: None,
                 evicted
             }
         );

@@ -45,7 +45,7 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
             map.insert(AFTER + map.len() as u32, value).await?;
             sleep(Duration::from_millis(200)).await;
         } else if let Some(Ok(GroupEvent::Discarded(discarded))) = events.recv().await {
-            let given_up = map.given_up(&discarded)?;
+            let given_up = map.discarded_contents(&discarded)?;
             assert!(given_up.iter().eq([(&0, &value), (&1, &value)]));
             return stay(map).await;
         }

@@ -176,7 +176,7 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
 
 #[track_caller]
 fn assert_names_the_field(error: Option<OpenError>) {
-    let Some(OpenError::Schema(SchemaConflict::Unreadable(error))) = error else {
+    let Some(OpenError::Schema(SchemaConflict::IncompatibleSchema(error))) = error else {
         panic!("{error:?}");
     };
     assert!(error.to_string().contains("currency"), "{error}");

@@ -58,8 +58,8 @@ const ARTICLE: before::Article = before::Article { number: 1 };
 fn conflict() -> SchemaConflict {
     SchemaConflict::Keys(Difference {
         path: "Article.number".to_owned(),
-        there: "u32".to_owned(),
-        here: "String".to_owned(),
+        remote: "u32".to_owned(),
+        local: "String".to_owned(),
     })
 }
 
@@ -164,7 +164,7 @@ fn of_two_builds_that_begin_together_one_is_refused() {
     let SchemaConflict::Keys(expected) = conflict() else {
         unreachable!("it is about keys");
     };
-    assert!([expected.clone(), expected.turned()].contains(difference));
+    assert!([expected.clone(), expected.reversed()].contains(difference));
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn a_value_that_a_voter_cannot_read_is_refused_until_all_can() {
                     let WriteError::Command(error) = error else {
                         panic!("{error}");
                     };
-                    let CommandError::Unreadable { difference, .. } = *error else {
+                    let CommandError::IncompatibleSchema { difference, .. } = *error else {
                         panic!("{error}");
                     };
                     let says = "`Mark::Dear`: unknown there, a variant here";

@@ -94,7 +94,7 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
             control.sleep(Duration::from_secs(20)).await;
             assert_eq!(notes.acknowledged(), []);
             assert!(["a", "b"].iter().all(|host| notes.answers_of(host) > 0));
-            control.point("door", "seed");
+            control.point_dns("door", "seed");
             control.wait_until(|| notes.acknowledged().len() == 2).await;
 
             control.crash("seed");

@@ -323,7 +323,7 @@ async fn old_disks_return(control: &Control, nodes: &Nodes, late: Range<u32>) {
     }
     control.crash(["a", "b"]);
     control.repair_all();
-    let is_stalled = || nodes.is("c", |it| it.stalled.is_some());
+    let is_stalled = || nodes.is("c", |it| it.quorum_lost.is_some());
     control.wait_until(is_stalled).await;
     nodes
         .request(control, "c", Request::Recover)

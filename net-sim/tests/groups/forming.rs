@@ -165,7 +165,9 @@ fn a_node_with_another_storage_is_named_on_both_sides_and_creates_no_group() {
             let mut events = group.events();
             group.when().online().await?;
             loop {
-                if let Some(GroupEvent::Differs(_, difference)) = events.recv().await.transpose()? {
+                if let Some(GroupEvent::Incompatible(_, difference)) =
+                    events.recv().await.transpose()?
+                {
                     let text = difference.to_string();
                     assert!(text.contains("in memory, the other one on disk"), "{text}");
                     // It is to find this node here.
@@ -179,7 +181,7 @@ fn a_node_with_another_storage_is_named_on_both_sides_and_creates_no_group() {
     simulation = simulation.host_with("c", on_disk, |network| async move {
         tokio::time::sleep(Duration::from_secs(8)).await;
         let group = join_with(&network, Storage::Durable, ConsensusConfig::default()).await?;
-        while !matches!(group.status().waiting, Some(Waiting::Differs(..))) {
+        while !matches!(group.status().waiting, Some(Waiting::Incompatible(..))) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         tokio::time::sleep(Duration::from_secs(10)).await;

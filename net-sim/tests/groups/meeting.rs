@@ -139,7 +139,7 @@ fn the_older_generation_wins_and_the_other_reports_its_state() {
     for (host, state, discarded) in &*told {
         let state: BTreeSet<Line> = state.iter().cloned().collect();
         assert!(of(&acknowledged, &["c", "d"]).eq(state.iter()), "{host}");
-        assert_eq!((discarded.commands, discarded.commands_in_all), (10, 10));
+        assert_eq!((discarded.commands, discarded.total_commands), (10, 10));
     }
 }
 

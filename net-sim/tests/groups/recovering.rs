@@ -67,8 +67,8 @@ async fn live(network: Network, name: &'static str, storage: Storage, board: Boa
                         Err(error) => return Err(error.into()),
                     }
                 }
-                GroupEvent::Stalled { missing, .. } => {
-                    assert!(group.status().stalled.is_some() && !missing.is_empty());
+                GroupEvent::QuorumLost { missing, .. } => {
+                    assert!(group.status().quorum_lost.is_some() && !missing.is_empty());
                     board.stalled.borrow_mut().push(name);
                 }
                 _ => {}
@@ -95,6 +95,7 @@ fn hosts(seed: u64, storage: Storage, board: &Board) -> Simulation {
             move |builder| match storage {
                 Storage::Durable => builder.with_data_dir("data"),
                 Storage::InMemory => builder,
+                _ => unreachable!("the test must handle the new variant"),
             },
             move |network| live(network, name, storage, board.clone()),
         );
@@ -204,7 +205,7 @@ async fn belong(network: Network, belongings: Belongings) -> AppResult {
             Ok(Some(Ok(GroupEvent::Recovered(recovered)))) => {
                 belongings.told.borrow_mut().push(recovered.generation);
             }
-            Ok(Some(Ok(GroupEvent::Stalled { .. }))) => *belongings.stalled.borrow_mut() = true,
+            Ok(Some(Ok(GroupEvent::QuorumLost { .. }))) => *belongings.stalled.borrow_mut() = true,
             _ => {}
         }
     }

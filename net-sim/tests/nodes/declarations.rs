@@ -109,7 +109,7 @@ fn function_options_apply_to_callers_and_dispatchers() {
                 let (failed, mut failures) = tokio::sync::mpsc::unbounded_channel();
                 let dispatcher = Work::caller(&network).dispatcher();
                 let mut jobs = dispatcher
-                    .on_undone(move |job, _| _ = failed.send(job))
+                    .on_failed(move |job, _| _ = failed.send(job))
                     .build();
                 jobs.send(10).await?;
                 assert_eq!(timeout(20 * SECOND, failures.recv()).await, Some(Some(10)));

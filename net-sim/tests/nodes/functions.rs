@@ -9,7 +9,7 @@ use futures_util::SinkExt;
 use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
 use smalti_core::declare::FunctionDef;
-use smalti_core::functions::{CallError, Handler, HandlerError, Refusal};
+use smalti_core::functions::{CallError, CallRefusal, Handler, HandlerError};
 use smalti_core::{Network, function};
 use smalti_sim::faults::FaultPlan;
 use smalti_sim::rng::Streams;
@@ -119,7 +119,7 @@ fn a_call_has_a_reply_or_says_why_not() {
             assert!(!nobody.is_available());
             assert_eq!(nobody.call(1).await, Err(CallError::Unavailable));
             let keyed = count.with_key([1; 16]).call(3).await;
-            assert_eq!(keyed, Err(CallError::Rejected(Refusal::KeyRefused)));
+            assert_eq!(keyed, Err(CallError::Rejected(CallRefusal::KeyRefused)));
             Ok(())
         };
         Simulation::new(seed)
@@ -293,7 +293,7 @@ fn no_job_is_lost_while_a_worker_lives() {
                 let jobs =
                     jobs.on_done(move |job| *note.lock().unwrap().entry(job).or_default() += 1);
                 let mut jobs = jobs
-                    .on_undone(|job, error| panic!("job {job}: {error}"))
+                    .on_failed(|job, error| panic!("job {job}: {error}"))
                     .build();
                 for job in 0..JOBS {
                     jobs.send(job).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use smalti_base::id::PeerId;
 use smalti_core::declare::FunctionDef;
 use smalti_core::discovery::{Error, PeerEntry, PeerInfo};
-use smalti_core::functions::{CallError, Refusal};
+use smalti_core::functions::{CallError, CallRefusal};
 use smalti_core::tickets::{Ticket, TicketClass, TicketPredicate};
 use smalti_core::{Network, NetworkBuilder, function};
 use smalti_sim::faults::LinkFaults;
@@ -120,7 +120,7 @@ fn a_ticket_predicate_admits_callers_and_the_handler_counts_their_calls() {
     let client = async |network: Network| {
         let (discovery, echo) = (network.discovery(), Echo::caller(&network).build());
         discovery.add_ticket(Ticket::new(CLASS, "wrong"))?;
-        let rejected = Err(CallError::Rejected(Refusal::Rejected));
+        let rejected = Err(CallError::Rejected(CallRefusal::Rejected));
         assert_eq!(echo.call(1).await, rejected);
         discovery.add_ticket(Ticket::new(CLASS, "right"))?;
         assert_eq!(echo.call(1).await?, 1);

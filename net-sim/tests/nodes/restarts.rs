@@ -138,11 +138,11 @@ fn a_bootstrap_peer_that_comes_back_elsewhere_behind_its_host_name_is_found() {
             async move {
                 let is_found = |host| known.borrow().get(host) == Some(&1);
                 control.crash("there");
-                control.point("seed.example", "here");
+                control.point_dns("seed.example", "here");
                 control.wait_until(|| is_found("here")).await;
                 control.crash("here");
                 control.sleep(Duration::from_secs(away)).await;
-                control.point("seed.example", "there");
+                control.point_dns("seed.example", "there");
                 control.restart("there");
                 let restarted = control.elapsed();
                 control.wait_until(|| is_found("there")).await;

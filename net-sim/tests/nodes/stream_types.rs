@@ -91,7 +91,7 @@ fn a_stream_is_served_across_versions_of_its_type() {
             assert_eq!(order, expected);
             // Both sides are told what cannot be read.
             loop {
-                if let Some(ProducerEvent::Differs { difference, .. }) =
+                if let Some(ProducerEvent::SchemaDiffers { difference, .. }) =
                     events.recv().await.transpose()?
                 {
                     let says = "`Order.side::Cross`: unknown there, a variant here";
@@ -111,7 +111,7 @@ fn a_stream_is_served_across_versions_of_its_type() {
             let (mut differences, mut missing) = (Vec::new(), 0);
             while missing == 0 {
                 match events.recv().await.ok_or("the end")?? {
-                    ConsumerEvent::Differs { difference, .. } => {
+                    ConsumerEvent::SchemaDiffers { difference, .. } => {
                         differences.push(difference.to_string());
                     }
                     ConsumerEvent::Lagged { messages, .. } => missing += messages,
@@ -139,7 +139,7 @@ fn a_producer_does_not_wait_for_who_cannot_read_it_and_says_why() {
     Simulation::new(1)
         .service("foreign", |network| async move {
             let consumer = network.streams().consume::<foreign::Order>();
-            assert_eq!(consumer.when().unsuitable().await, Ok(()));
+            assert_eq!(consumer.when().incompatible().await, Ok(()));
             assert!(!consumer.is_online());
             std::future::pending::<()>().await;
             drop(consumer);
@@ -149,16 +149,19 @@ fn a_producer_does_not_wait_for_who_cannot_read_it_and_says_why() {
             let mut producer = network.streams().produce::<old::Order>();
             let side = old::Side::Buy;
             let order = old::Order { id: 1, side };
-            let SendError::Unreadable { difference, .. } =
+            let SendError::IncompatibleSchema { difference, .. } =
                 producer.send(order.clone()).await.unwrap_err()
             else {
                 return Err("another error".into());
             };
             assert_eq!(difference.to_string(), says);
             let error = producer.try_send(order.clone()).unwrap_err();
-            assert!(matches!(error, TrySendError::Unreadable { .. }), "{error}");
+            assert!(
+                matches!(error, TrySendError::IncompatibleSchema { .. }),
+                "{error}"
+            );
             let stats = producer.stats();
-            assert_eq!(stats[0].state, SubscriptionState::Unsuitable);
+            assert_eq!(stats[0].state, SubscriptionState::Incompatible);
             assert!(stats.to_string().ends_with(says), "{stats}");
             Ok(())
         })

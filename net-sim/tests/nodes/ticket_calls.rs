@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{SinkExt, stream};
 use smalti_core::declare::{FunctionDef, StreamConsumer, StreamProducer};
-use smalti_core::functions::{CallError, Never, Refusal};
+use smalti_core::functions::{CallError, CallRefusal, Never};
 use smalti_core::streams::ConsumerEvent;
 use smalti_core::tickets::Ticket;
 use smalti_core::{Network, function};
@@ -114,7 +114,7 @@ where
 
 #[test]
 fn a_function_declaration_applies_to_both_sides_unless_it_is_narrowed() {
-    static REJECTED: CallError<Never> = CallError::Rejected(Refusal::Rejected);
+    static REJECTED: CallError<Never> = CallError::Rejected(CallRefusal::Rejected);
     static UNAVAILABLE: CallError<Never> = CallError::Unavailable;
     assert_call::<Guarded>(FOREVER, FOREVER, None);
     assert_call::<Guarded>(0, FOREVER, Some(&UNAVAILABLE));
@@ -153,7 +153,7 @@ fn a_handler_without_a_ticket_receives_no_calls_and_no_jobs() {
                 let mut jobs = Guarded::caller(&network)
                     .dispatcher()
                     .on_done(|reply| assert_eq!(reply, FOREVER))
-                    .on_undone(|_, error| panic!("a job has failed: {error}"))
+                    .on_failed(|_, error| panic!("a job has failed: {error}"))
                     .build();
                 for _ in 0..20 {
                     assert_eq!(caller.call(0).await, Ok(FOREVER));
@@ -172,7 +172,7 @@ fn a_call_uses_a_ticket_that_was_just_added() {
             .host("caller", |network| async move {
                 let caller = ForCallers::caller(&network).with_timeout(secs(4)).build();
                 let (discovery, clock) = (network.discovery(), network.clock());
-                let rejected = Err(CallError::Rejected(Refusal::Rejected));
+                let rejected = Err(CallError::Rejected(CallRefusal::Rejected));
                 caller.available().await?;
                 assert_eq!(caller.call(0).await, rejected);
                 add_ticket(&network, 5)?;
@@ -289,14 +289,17 @@ fn expiry_fails_a_single_call_even_if_the_function_runs_to_the_end() {
                     add_ticket(&network, expiries.0)?;
                     let clock = network.clock();
                     let (finished, mut count) = smalti_core::watch::channel(0);
-                    let _handler = Guarded::handler(&network).to_the_end().serve(move |_, _| {
-                        let (clock, finished) = (clock.clone(), finished.clone());
-                        async move {
-                            clock.sleep(secs(25)).await;
-                            finished.send_modify(|count| *count += 1);
-                            Ok(0)
-                        }
-                    })?;
+                    let _handler =
+                        Guarded::handler(&network)
+                            .run_to_completion()
+                            .serve(move |_, _| {
+                                let (clock, finished) = (clock.clone(), finished.clone());
+                                async move {
+                                    clock.sleep(secs(25)).await;
+                                    finished.send_modify(|count| *count += 1);
+                                    Ok(0)
+                                }
+                            })?;
                     count.wait_for(|count| *count == 2).await?;
                     Ok(())
                 })

@@ -9,7 +9,7 @@ use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
 use smalti_core::collections::Map;
-use smalti_sim::{AppResult, Simulation, takes_place};
+use smalti_sim::{AppResult, Simulation, operation_enabled};
 use tokio::time::{sleep, timeout};
 
 use super::{crashes, finds, partitions};
@@ -28,7 +28,7 @@ async fn pays(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     let mut receipts = network.streams().consumer::<Receipt>().build()?;
     for payment in 0..15 {
-        let mut is_paid = !takes_place(format_args!("payment {payment}"));
+        let mut is_paid = !operation_enabled(format_args!("payment {payment}"));
         while !is_paid {
             payments.send(Payment(payment)).await?;
             let receipt = timeout(Duration::from_secs(1), receipts.recv());
@@ -66,7 +66,7 @@ async fn asks(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     let mut receipts = network.streams().consumer::<Receipt>().build()?;
     for payment in 0..15 {
-        if takes_place(format_args!("payment {payment}")) {
+        if operation_enabled(format_args!("payment {payment}")) {
             payments.send(Payment(payment)).await?;
             receipts.recv().await;
         }
@@ -89,7 +89,7 @@ fn a_missing_timeout() {
 async fn tells(network: Network) -> AppResult {
     let mut payments = network.streams().producer::<Payment>().build()?;
     for payment in 0..15 {
-        if takes_place(format_args!("payment {payment}")) {
+        if operation_enabled(format_args!("payment {payment}")) {
             payments.send(Payment(payment)).await?;
         }
         sleep(PAUSE).await;
@@ -122,7 +122,7 @@ async fn sells(network: Network) -> AppResult {
         .await?;
     let mut sold = network.streams().producer::<Payment>().build()?;
     for item in 0..15 {
-        if takes_place(format_args!("sell {item}")) {
+        if operation_enabled(format_args!("sell {item}")) {
             stock.insert(item, true).await?;
             sold.send(Payment(item)).await?;
         }

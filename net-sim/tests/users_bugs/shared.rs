@@ -6,7 +6,7 @@ use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
 use smalti_core::collections::{Map, Set, Vec as SharedVec};
-use smalti_sim::{AppResult, Simulation, takes_place};
+use smalti_sim::{AppResult, Simulation, operation_enabled};
 use tokio::time::sleep;
 
 use super::{crashes, finds};
@@ -32,7 +32,7 @@ async fn pays_in(network: Network, name: &str) -> AppResult {
         .await?;
     let mut paid = 0;
     for coin in 0..20 {
-        if takes_place(format_args!("pay in coin {coin}")) {
+        if operation_enabled(format_args!("pay in coin {coin}")) {
             let before = accounts.get("all").unwrap_or(0);
             accounts.insert("all".to_owned(), before + 1).await?;
             paid += 1;
@@ -64,7 +64,7 @@ async fn transfers(network: Network) -> AppResult {
         .await?;
     // After a crash it goes on with what others have kept.
     for transfer in 0..8 {
-        if takes_place(format_args!("transfer {transfer}")) {
+        if operation_enabled(format_args!("transfer {transfer}")) {
             let [from, to] = [0, 1].map(|account| accounts.get(&account).unwrap_or(100));
             accounts.insert(0, from - 1).await?;
             sleep(PAUSE).await;
@@ -108,7 +108,7 @@ async fn numbers_orders(network: Network, name: &'static str) -> AppResult {
         .online_writer()
         .await?;
     for number in 0..20 {
-        if takes_place(format_args!("order {number}")) {
+        if operation_enabled(format_args!("order {number}")) {
             let before = orders.insert((name.to_owned(), number), true).await?.output;
             assert!(before.is_none(), "two orders have one number");
         }
@@ -130,7 +130,7 @@ async fn works(network: Network, name: &'static str) -> AppResult {
         .online_writer()
         .await?;
     for job in 0..20 {
-        if takes_place(format_args!("look at job {job}")) && !jobs.contains_key(&job) {
+        if operation_enabled(format_args!("look at job {job}")) && !jobs.contains_key(&job) {
             let other = jobs.insert(job, name.to_owned()).await?.output;
             assert!(other.is_none(), "two do the same job");
         }
@@ -170,7 +170,7 @@ async fn gives_jobs(network: Network) -> AppResult {
         .await?;
     let mut given = 0;
     for job in 0..8 {
-        if takes_place(format_args!("give job {job}")) {
+        if operation_enabled(format_args!("give job {job}")) {
             // Where nobody knows whether it was, it may be.
             given += usize::from(queue.push_back(job).await.is_ok());
         }
@@ -209,7 +209,7 @@ async fn locks(network: Network, name: &'static str) -> AppResult {
         .online_writer()
         .await?;
     for step in 0..5 {
-        if takes_place(format_args!("step {step}")) {
+        if operation_enabled(format_args!("step {step}")) {
             let mine = || Some(name.to_owned());
             while locks.compare_exchange(0, None, mine()).await?.is_err() {
                 locks.when().updated().await?;

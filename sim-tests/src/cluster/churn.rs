@@ -43,7 +43,7 @@ impl Scenario for Churn {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[
             LEFT,
             CAME_LATE,

@@ -110,7 +110,7 @@ impl Scenario for Clocks {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[JUMPED, RESTARTED, PURGED]
     }
 

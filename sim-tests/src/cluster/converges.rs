@@ -35,7 +35,7 @@ impl Scenario for Converges {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[]
     }
 

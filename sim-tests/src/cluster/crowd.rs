@@ -1,5 +1,5 @@
 //! `streams-crowd`: five hundred consumers of one producer, of which one takes nothing: it is dropped for it, and the
-//! others miss nothing. At full depth forty consumers share a few connections, which are too narrow for all of them at once.
+//! others miss nothing. With the full stack forty consumers share a few connections, which are too narrow for all of them at once.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -72,19 +72,19 @@ impl Scenario for Crowd {
     }
 
     fn description(&self) -> &'static str {
-        "of 500 consumers (40 at full depth) of one producer one takes nothing, and the others miss nothing"
+        "of 500 consumers (40 with the full stack) of one producer one takes nothing, and the others miss nothing"
     }
 
     fn nodes(&self) -> Nodes {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[]
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let size = match options.full_depth {
+        let size = match options.full_stack {
             true => FULL_DEPTH,
             false => FAST_DEPTH,
         };

@@ -39,7 +39,7 @@ impl Scenario for Deliver {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[MISSED, RESUBSCRIBED, NEXT_LIFE]
     }
 

@@ -74,7 +74,7 @@ pub(crate) fn observe(
     let outcome = run_simulation(simulation, options);
     let found = std::mem::take(&mut *findings.0.borrow_mut());
     Outcome {
-        drawn,
+        generated: drawn,
         measured: found.measured,
         coverage: found.coverage,
         failure: outcome.failure.or(found.failure),

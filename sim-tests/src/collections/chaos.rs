@@ -147,7 +147,7 @@ impl Scenario for Chaos {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         RARE_STATES
     }
 
@@ -160,6 +160,7 @@ impl Scenario for Chaos {
         world.reach(match storage {
             Storage::Durable => DURABLE,
             Storage::InMemory => VOLATILE,
+            _ => unreachable!("the test must handle the new variant"),
         });
         if draw.setting.write_secret.is_some() {
             world.reach(GUARDED);
@@ -183,6 +184,7 @@ impl Scenario for Chaos {
             let configure = move |builder: NetworkBuilder| match storage {
                 Storage::Durable => builder.with_data_dir("data"),
                 Storage::InMemory => builder,
+                _ => unreachable!("the test must handle the new variant"),
             };
             let name = name(host);
             simulation = simulation.service_with(&name, configure, move |network| {

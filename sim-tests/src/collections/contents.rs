@@ -79,6 +79,7 @@ impl Contents for Numbers {
                 removed.ok_or(format!("key {key} was removed and is not there"))?;
             }
             MapChange::Cleared => contents.clear(),
+            _ => unreachable!("the test must handle the new variant"),
         }
         Ok(Moved::Nothing)
     }
@@ -109,6 +110,7 @@ impl Contents for Members {
                 contents.clear();
                 true
             }
+            _ => unreachable!("the test must handle the new variant"),
         };
         if is_right {
             Ok(Moved::Nothing)
@@ -226,6 +228,7 @@ impl Contents for Queue {
                 let keys = std::mem::take(contents).into_keys();
                 Ok(Moved::Swept(keys.collect()))
             }
+            _ => unreachable!("the test must handle the new variant"),
         }
     }
 

@@ -13,7 +13,7 @@ use smalti_core::groups::{GroupEvent, Index, QueryError, Version};
 use smalti_core::{Network, watch};
 use smalti_sim::history::ClientId;
 use smalti_sim::rng::{below, between, chance};
-use smalti_sim::{sleep, takes_place, timeout};
+use smalti_sim::{operation_enabled, sleep, timeout};
 
 use super::follower::Follower;
 use super::items::{End, Fate, Items};
@@ -135,7 +135,7 @@ impl<C: Kind> Handle<C> {
             let _ = timeout(pause, phase.changed()).await;
             // What one operation draws has nothing to do with whether others take place.
             let rng = &mut ChaCha8Rng::seed_from_u64(rng.next_u64());
-            if !takes_place(format_args!("{} uses its {}", self.client, C::NAME)) {
+            if !operation_enabled(format_args!("{} uses its {}", self.client, C::NAME)) {
                 continue;
             }
             match &self.writer {
@@ -416,7 +416,7 @@ impl<C: Kind> Handle<C> {
             match event {
                 GroupEvent::Discarded(discarded) => {
                     self.world.reach(DISCARDED);
-                    let given_up = self.reader.given_up(&discarded);
+                    let given_up = self.reader.discarded_contents(&discarded);
                     let given_up = given_up.map_err(|error| error.to_string())?;
                     let mut record = self.record.borrow_mut();
                     record.views.note(discarded.version, &given_up.plain())?;

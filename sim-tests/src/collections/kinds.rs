@@ -4,8 +4,8 @@ use futures_util::future::join_all;
 use rand_chacha::ChaCha8Rng;
 use smalti_core::Network;
 use smalti_core::collections::{
-    Batch, CollectionConfig, Exchanged, Executed, Inserted, OpenError, Reader, Results, Ticket,
-    Writer, Written,
+    Batch, CollectionConfig, Exchanged, Executed, Inserted, OpenError, Reader, ResultIndex,
+    Results, Writer, Written,
 };
 use smalti_core::groups::Version;
 use smalti_sim::rng::{below, chance};
@@ -116,7 +116,7 @@ fn draw_keys(rng: &mut ChaCha8Rng) -> impl Iterator<Item = u64> + use<> {
 }
 
 /// What the operation gave that a ticket of a batch stands for.
-fn of_ticket<R: serde::de::DeserializeOwned>(results: &Results, ticket: &Ticket<R>) -> R {
+fn of_ticket<R: serde::de::DeserializeOwned>(results: &Results, ticket: &ResultIndex<R>) -> R {
     let result = results.get(ticket);
     result.expect("a ticket is for an operation of its batch")
 }
@@ -143,7 +143,7 @@ impl<C: Kind> Together<C> {
     fn add<R: serde::de::DeserializeOwned + 'static>(
         &mut self,
         access: (Slot, Act),
-        ticket: Ticket<R>,
+        ticket: ResultIndex<R>,
         seen: impl Fn(R) -> Seen + 'static,
     ) {
         self.acts.push(access);

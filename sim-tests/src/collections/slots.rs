@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_core::groups::Generation;
 use smalti_sim::history::{ClientId, History};
-use smalti_sim::linearizability::{Checker, Model, Verdict};
+use smalti_sim::linearizability::{CheckResult, Checker, Model};
 use smalti_sim::time::SimTime;
 
 /// Names a place in its collection.
@@ -220,7 +220,7 @@ impl Slots {
                 }
             }
             match Checker::new(Sequential).check(&history) {
-                Verdict::Linearizable => {}
+                CheckResult::Linearizable => {}
                 verdict => return Err(format!("in generation {generation}: {verdict}")),
             }
         }

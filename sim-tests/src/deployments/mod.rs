@@ -12,8 +12,8 @@ mod setup;
 
 use std::time::Duration;
 
+use smalti_sim::operation_enabled;
 use smalti_sim::rng::{Streams, below, between, chance};
-use smalti_sim::takes_place;
 
 pub use self::cluster::{Cluster, Limit, Limits, Measurement};
 pub use self::operations::Operation;
@@ -51,7 +51,7 @@ impl Scenario for Deployments {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[LOST_WRITES, NEEDED_OPERATOR]
     }
 
@@ -94,7 +94,7 @@ async fn operate(cluster: &Cluster, streams: &Streams, findings: &Findings) -> R
         // Each operation has its own stream, so that shrinking can skip the others.
         let rng = &mut streams.stream(&format!("operation {number}"));
         let operation = Operation::random(rng, cluster);
-        if takes_place(format_args!("{operation:?}")) {
+        if operation_enabled(format_args!("{operation:?}")) {
             if chance(rng, 500_000) {
                 cluster.sleep(between(rng, Duration::ZERO, PAUSE_MAX)).await;
             }

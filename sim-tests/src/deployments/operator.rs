@@ -64,10 +64,10 @@ impl Cluster {
         let is_stranded = |status: &GroupStatus| {
             let is_elsewhere =
                 |it: &GroupStatus| it.is_online && it.generation != status.generation;
-            status.stalled.is_some() && statuses().any(is_elsewhere)
+            status.quorum_lost.is_some() && statuses().any(is_elsewhere)
         };
         let is_required = match permitted {
-            Remedy::Recover => statuses().any(|status| status.stalled.is_some()),
+            Remedy::Recover => statuses().any(|status| status.quorum_lost.is_some()),
             Remedy::Create | Remedy::Restore => statuses().all(|status| status.waiting.is_some()),
             // Too few old disks have returned to elect the leader that a conflict requires.
             Remedy::Resolve if statuses().any(is_stranded) => return Some(Remedy::Recover),
@@ -84,7 +84,7 @@ impl Cluster {
         let backup = self.board.get().groups[group].backup.clone();
         let statuses = self.statuses(group).into_iter();
         let best = statuses
-            .max_by_key(|(_, it)| (it.conflict.is_some(), it.stalled.is_some(), it.applied));
+            .max_by_key(|(_, it)| (it.conflict.is_some(), it.quorum_lost.is_some(), it.applied));
         let (host, status) = best.ok_or("no replica is running")?;
         let result = self.on(
             &host,

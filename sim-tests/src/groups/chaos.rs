@@ -44,7 +44,7 @@ impl Scenario for Chaos {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         rare::ALL
     }
 
@@ -75,6 +75,7 @@ impl Scenario for Chaos {
             Storage::Durable if has_real_stores => rare::REAL_STORES,
             Storage::Durable => rare::DURABLE,
             Storage::InMemory => rare::VOLATILE,
+            _ => unreachable!("the test must handle the new variant"),
         });
         if plan.slow_disks.is_some() {
             findings.reach(rare::SLOW_DISK);

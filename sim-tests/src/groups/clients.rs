@@ -20,7 +20,7 @@ use smalti_core::{Consistency::Strong, Consistency::Weak, Network, watch};
 use smalti_sim::history::ClientId;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::time::SimTime;
-use smalti_sim::{AppResult, sleep, takes_place, timeout};
+use smalti_sim::{AppResult, operation_enabled, sleep, timeout};
 use tokio::time::Instant;
 
 use super::generations::Parting;
@@ -123,7 +123,7 @@ impl Clients {
         let statuses = self.statuses.borrow();
         let mut all = statuses.values();
         statuses.len() == hosts
-            && statuses.values().any(|it| it.stalled.is_some())
+            && statuses.values().any(|it| it.quorum_lost.is_some())
             && all.all(|it| it.last.index == Index::ZERO)
     }
 
@@ -139,7 +139,7 @@ impl Clients {
         let statuses = self.statuses.borrow();
         let statuses = statuses.iter().map(|(host, status)| {
             let generation = status.generation.map(|it| it.to_string());
-            let stalled = status.stalled.as_ref().map(|missing| missing.len());
+            let stalled = status.quorum_lost.as_ref().map(|missing| missing.len());
             format!(
                 "host {host} {:?} of {} in {}, last {}, commit {}, applied {}, {} voters, leader {}, stalled {stalled:?}",
                 status.role,
@@ -351,7 +351,7 @@ impl Listener {
                 Some(Ok(GroupEvent::Discarded(_) | GroupEvent::Recovered(_))) => {
                     self.take_generation_changes().await;
                 }
-                Some(Ok(GroupEvent::Stalled { .. })) => {
+                Some(Ok(GroupEvent::QuorumLost { .. })) => {
                     self.clients.findings.reach(rare::STALLED);
                     if let Some(patience) = self.clients.setting.operators {
                         let after = between(&mut self.rng, Duration::ZERO, patience);
@@ -489,7 +489,7 @@ impl Client {
             let _ = timeout(pause, phase.changed()).await;
             // What one operation draws has nothing to do with whether others take place.
             let mut rng = ChaCha8Rng::seed_from_u64(self.rng.next_u64());
-            if takes_place(format_args!("{} does something", self.id)) {
+            if operation_enabled(format_args!("{} does something", self.id)) {
                 self.operate(&mut rng).await;
             }
         }

@@ -53,7 +53,7 @@ impl Scenario for Created {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[
             LATE,
             PAUSED,
@@ -91,6 +91,7 @@ impl Scenario for Created {
         findings.reach(match storage {
             Storage::Durable => rare::DURABLE,
             Storage::InMemory => rare::VOLATILE,
+            _ => unreachable!("the test must handle the new variant"),
         });
         let troubles = draw_troubles(&streams, hosts as usize);
         let drawn = vec![format!("{hosts} hosts, {storage:?}, {troubles:?}")];

@@ -66,7 +66,7 @@ impl Scenario for Late {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[BY_ENTRIES, BY_SNAPSHOT]
     }
 

@@ -47,7 +47,7 @@ impl Scenario for PowerCut {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[
             rare::DURABLE,
             rare::REAL_STORES,

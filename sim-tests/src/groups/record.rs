@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_core::groups::{CommandError, Executed, Generation, Version};
 use smalti_sim::history::{ClientId, History};
-use smalti_sim::linearizability::{Checker, Verdict};
+use smalti_sim::linearizability::{CheckResult, Checker};
 use smalti_sim::time::SimTime;
 
 use super::generations::Generations;
@@ -271,7 +271,7 @@ impl Record {
             let (history, sequential) =
                 (self.history(generation, inherited), self.replay(inherited));
             match Checker::new(sequential).check(&history) {
-                Verdict::Linearizable => {}
+                CheckResult::Linearizable => {}
                 verdict => return Err(format!("in generation {generation}: {verdict}")),
             }
         }

@@ -32,11 +32,12 @@ pub(super) fn members(seed: u64, hosts: u32, storage: Storage, clients: &Clients
     let configure = move |builder: NetworkBuilder| match storage {
         Storage::Durable => builder.with_data_dir("data"),
         Storage::InMemory => builder,
+        _ => unreachable!("the test must handle the new variant"),
     };
     let simulation = Simulation::new(seed).without_tokio_timers();
     (0..hosts as usize).fold(simulation, |simulation, host| {
         let clients = clients.clone();
-        simulation.service_that_starts(&name(host), configure, move |network| {
+        simulation.service_with_start_errors(&name(host), configure, move |network| {
             clients.clone().live(host, network)
         })
     })

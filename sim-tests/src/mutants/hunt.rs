@@ -7,8 +7,8 @@ use std::time::Duration;
 use smalti_base::Mutant;
 use smalti_sim::Seeds;
 use smalti_sim::campaign::{
-    Misuse, Options, Order, Progress, Scenario, Smallest, Stopwatch, for_each_seed, run_seed,
-    smallest,
+    Options, Order, Progress, Scenario, ShrunkRun, Stopwatch, UsageError, for_each_seed, run_seed,
+    shrink_failure,
 };
 use smalti_sim::shrink::kind_of;
 
@@ -157,7 +157,7 @@ pub fn mutants(
     arguments: &Mutants,
     scenarios: &[&dyn Scenario],
     out: &mut dyn Write,
-) -> io::Result<Result<bool, Misuse>> {
+) -> io::Result<Result<bool, UsageError>> {
     let mut found_scenarios = BTreeMap::new();
     for name in [
         MACHINES,
@@ -204,7 +204,7 @@ pub fn mutants(
         }
     }
     let starts = arguments.starts.get();
-    let hunts = Seeds::first_ones(chosen.len() as u64 * starts);
+    let hunts = Seeds::up_to(chosen.len() as u64 * starts);
     let mut found: Vec<Hunt> = Vec::new();
     for_each_seed(
         &hunts,
@@ -311,13 +311,13 @@ fn hunt(
                 Some(_) if arguments.shrink => {
                     let stopwatch = Stopwatch::start();
                     let cause = small_failure(scenario, seed, &options);
-                    shrinking += stopwatch.processor_time();
+                    shrinking += stopwatch.cpu_time();
                     cause
                 }
                 cause => cause,
             }
         };
-        let taken = stopwatch.processor_time();
+        let taken = stopwatch.cpu_time();
         if cause.is_some() || taken >= budget {
             return Hunt {
                 mutant: number,
@@ -333,17 +333,17 @@ fn hunt(
 
 /// How the seed fails, where that can be made small.
 fn small_failure(scenario: &dyn Scenario, seed: u64, options: &Options) -> Option<String> {
-    let sizes = |found: &Smallest| (found.faults.events.len(), found.operations.len());
+    let sizes = |found: &ShrunkRun| (found.faults.events.len(), found.operations.len());
     let is_small = |(faults, operations)| faults <= FAULTS_MAX && operations <= OPERATIONS_MAX;
-    let replaying = |found: &Smallest| Options {
+    let replaying = |found: &ShrunkRun| Options {
         faults: Some(found.faults.clone()),
         operations: Some(found.operations.clone()),
         ..options.clone()
     };
-    let mut found = smallest(scenario, seed, options, FIRST_RUNS).ok()?;
+    let mut found = shrink_failure(scenario, seed, options, FIRST_RUNS).ok()?;
     let (faults, operations) = sizes(&found);
     if !is_small((faults, operations)) && faults + operations <= PROMISING_MAX {
-        found = smallest(scenario, seed, &replaying(&found), FURTHER_RUNS).ok()?;
+        found = shrink_failure(scenario, seed, &replaying(&found), FURTHER_RUNS).ok()?;
     }
     let (faults, operations) = sizes(&found);
     if !is_small((faults, operations)) {
@@ -385,7 +385,7 @@ fn unmutated_passes(
             continue;
         }
         for_each_seed(
-            &Seeds::first_ones(count),
+            &Seeds::up_to(count),
             Order::Ascending,
             arguments.jobs,
             |offset| run_seed(scenario, first + offset, &Options::default()),

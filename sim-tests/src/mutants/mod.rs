@@ -9,7 +9,7 @@ use std::num::{NonZeroU64, NonZeroUsize};
 
 use clap::Args;
 pub use hunt::mutants;
-use smalti_sim::campaign::Misuse;
+use smalti_sim::campaign::UsageError;
 
 /// What is asked of the command.
 #[derive(Clone, Debug, Args)]
@@ -36,6 +36,6 @@ pub struct Mutants {
 }
 
 /// The mutants cannot be found.
-fn misuse(cause: &str) -> Misuse {
-    Misuse::Other(format!("mutants: {cause}"))
+fn misuse(cause: &str) -> UsageError {
+    UsageError::Other(format!("mutants: {cause}"))
 }

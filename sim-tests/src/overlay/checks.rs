@@ -36,7 +36,7 @@ pub(super) fn observe(
     Outcome {
         trace: world.trace().clone(),
         simulated: world.now().since(SimTime::ZERO),
-        drawn,
+        generated: drawn,
         measured,
         faults,
         operations: Vec::new(),

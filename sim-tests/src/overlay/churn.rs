@@ -7,9 +7,9 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use smalti_discovery::{Command, Config, Input, RequestId};
 use smalti_sim::NodeIndex;
-use smalti_sim::bare::World;
 use smalti_sim::faults::{Fault, FaultEvent, FaultPlan};
 use smalti_sim::rng::{Streams, below, between, chance};
+use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
 use super::checks::{agreement, connectedness, observe};
@@ -58,11 +58,11 @@ impl Scenario for Churn {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         rare::ALL
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         false
     }
 
@@ -72,7 +72,7 @@ impl Scenario for Churn {
         let mut plan = Plan::draw(&streams, nodes);
         let operations = keep_allowed(&mut plan.steps, options, |(_, step)| step.subject());
         let network = Network::new(&streams, nodes, BOOTSTRAP, plan.config.clone());
-        let mut world = World::new(seed, network.watching_all(nodes));
+        let mut world = EventLoop::new(seed, network.watching_all(nodes));
         world.trace_mut().record_lines(options.lines.clone());
         let drawn = || {
             plan.faults

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use smalti_base::id::PeerId;
 use smalti_discovery::{Input, Message};
 use smalti_sim::NodeIndex;
-use smalti_sim::bare::{LinkClosed, LinkId, LinkInput, Links};
+use smalti_sim::sans_io::{LinkClosed, LinkId, LinkInput, Links};
 
 use super::bytes::wire_len;
 use super::membership::Members;

@@ -10,9 +10,9 @@ use smalti_discovery::testing::Node;
 use smalti_discovery::{
     Config, Event, Identity, Input, Message, Output, RequestError, SyncMessage,
 };
-use smalti_sim::bare::{Context, Environment, LinkEvent, World};
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
+use smalti_sim::sans_io::{Context, Environment, EventLoop, LinkEvent};
 use smalti_sim::{NodeIndex, trace};
 
 use super::gossip::Gossip;
@@ -26,7 +26,7 @@ use crate::Coverage;
 pub(super) type Ctx = Context<Input, Scheduled>;
 
 /// Machines in their environment.
-pub(super) type Overlay = World<Node, Network>;
+pub(super) type Overlay = EventLoop<Node, Network>;
 
 /// How long a probe of a peer that does not answer takes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,7 +112,8 @@ impl Network {
     fn probe(&self, node: NodeIndex, peer: &PeerAddr, ctx: &mut Ctx) {
         let to = self.node(peer);
         let answers = ctx.is_up(to) && !ctx.is_paused(to) && !self.members.has_left(to);
-        let reached = !ctx.faults().is_cut(node, to) && !ctx.faults().is_cut(to, node);
+        let reached =
+            !ctx.faults().is_partitioned(node, to) && !ctx.faults().is_partitioned(to, node);
         let (delay, sample) = if answers && reached {
             let round_trip = ctx.faults().latency(node, to) + ctx.faults().latency(to, node);
             (round_trip, Some(round_trip))
@@ -130,7 +131,7 @@ impl Network {
         let others = self.members.live().map(|(other, ..)| other);
         let is_cut_off = others
             .into_iter()
-            .any(|other| ctx.faults().is_cut(node, other));
+            .any(|other| ctx.faults().is_partitioned(node, other));
         if is_cut_off {
             self.coverage.reach(rare::LEFT_PARTITIONED);
         }
@@ -277,7 +278,7 @@ impl Environment<Node> for Network {
             self.coverage.reach(rare::ALONE);
         }
         member.is_alone = is_alone;
-        if !member.has_raised && ctx.life(node) > 0 {
+        if !member.has_raised && ctx.boot(node) > 0 {
             let own = machine.catalog().local().map(|entry| entry.version().run);
             member.has_raised = own > member.started.map(WallTime::as_micros);
             if member.has_raised {

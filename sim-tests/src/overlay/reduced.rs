@@ -21,7 +21,7 @@ pub(super) fn keep_allowed<T>(
         };
         let id = OperationId {
             host,
-            life: 0,
+            boot: 0,
             number,
         };
         number += 1;

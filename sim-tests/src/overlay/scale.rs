@@ -7,9 +7,9 @@ use smalti_base::wire::PeerAddr;
 use smalti_discovery::tickets::{Mark, Marks, TicketClass};
 use smalti_discovery::{Command, Config, Input, LocalChange, RequestId, VerifiedEntry};
 use smalti_sim::NodeIndex;
-use smalti_sim::bare::World;
 use smalti_sim::faults::{FaultSchedule, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between};
+use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
 use super::checks::{ACTIVE_MAX, agreement, connectedness, observe, settle};
@@ -47,15 +47,15 @@ impl Scenario for Scale {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[]
     }
 
-    fn takes_faults(&self) -> bool {
+    fn accepts_faults(&self) -> bool {
         false
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         false
     }
 
@@ -65,7 +65,7 @@ impl Scenario for Scale {
         let plan = Plan::draw(&streams);
         let loner = NodeIndex(nodes - 1);
         let network = Network::new(&streams, nodes, 1, plan.config.clone()).with_loner(loner);
-        let mut world = World::new(seed, network);
+        let mut world = EventLoop::new(seed, network);
         world.trace_mut().record_lines(options.lines.clone());
         world.add_faults(&FaultSchedule {
             links: plan.links,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use smalti_discovery::{Input, SessionId, SyncMessage};
 use smalti_sim::NodeIndex;
-use smalti_sim::bare::{LinkId, LinkInput, Links};
+use smalti_sim::sans_io::{LinkId, LinkInput, Links};
 
 use super::bytes::wire_len;
 use super::membership::Members;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use smalti_discovery::{Command, Config, Input, RequestId};
 use smalti_sim::NodeIndex;
-use smalti_sim::bare::World;
 use smalti_sim::faults::{Fault, FaultSchedule, Latency, LinkFaults};
 use smalti_sim::rng::{Streams, below, between, chance};
+use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
 use super::checks::{agreement, connectedness, observe, settle};
@@ -54,7 +54,7 @@ impl Scenario for Steady {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[
             rare::CRASHED_PEER_PURGED,
             rare::GIVEN_UP_AND_BACK,
@@ -62,7 +62,7 @@ impl Scenario for Steady {
         ]
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         false
     }
 
@@ -72,7 +72,7 @@ impl Scenario for Steady {
         let mut plan = Plan::draw(&mut streams.stream("plan"), nodes);
         let operations = keep_allowed(&mut plan.absences, options, |absence| Some(absence.node));
         let network = Network::new(&streams, nodes, 1, Config::default()).watching_all(nodes);
-        let mut world = World::new(seed, network);
+        let mut world = EventLoop::new(seed, network);
         world.trace_mut().record_lines(options.lines.clone());
         let schedule = options.faults.clone().unwrap_or(FaultSchedule {
             links: plan.links,

@@ -3,10 +3,10 @@
 //! `raft-small`: all of that with few members and few operations.
 
 use rand::Rng;
-use smalti_sim::bare::World;
 use smalti_sim::campaign::catch;
 use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
 use smalti_sim::rng::Streams;
+use smalti_sim::sans_io::EventLoop;
 use smalti_sim::time::SimTime;
 
 use super::cluster::{Cluster, Group, Scheduled};
@@ -38,7 +38,7 @@ impl Scenario for Chaos {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         rare::ALL
     }
 
@@ -46,7 +46,7 @@ impl Scenario for Chaos {
         rare::EXCUSES
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         false
     }
 
@@ -75,7 +75,7 @@ impl Scenario for RolledBack {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         rare::OF_ROLLED_BACK
     }
 
@@ -83,7 +83,7 @@ impl Scenario for RolledBack {
         rare::EXCUSES
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         false
     }
 
@@ -113,7 +113,7 @@ impl Scenario for Meetings {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         rare::OF_MEETINGS
     }
 
@@ -121,7 +121,7 @@ impl Scenario for Meetings {
         rare::EXCUSES_OF_MEETINGS
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         false
     }
 
@@ -151,7 +151,7 @@ impl Scenario for Small {
         }
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         rare::OF_SMALL
     }
 
@@ -159,7 +159,7 @@ impl Scenario for Small {
         rare::EXCUSES_OF_MEETINGS
     }
 
-    fn has_whole_nodes(&self) -> bool {
+    fn runs_full_nodes(&self) -> bool {
         false
     }
 
@@ -175,7 +175,7 @@ impl Scenario for Small {
 }
 
 fn play(seed: u64, streams: &Streams, plan: &Plan, options: &Options) -> Outcome {
-    let mut world = World::new(seed, Cluster::new(streams, plan.setup.clone()));
+    let mut world = EventLoop::new(seed, Cluster::new(streams, plan.setup.clone()));
     world.trace_mut().record_lines(options.lines.clone());
     let schedule = options.faults.clone();
     let schedule = schedule.unwrap_or_else(|| plan.schedule(streams));
@@ -207,7 +207,7 @@ fn play(seed: u64, streams: &Streams, plan: &Plan, options: &Options) -> Outcome
     Outcome {
         trace: world.trace().clone(),
         simulated: world.now().since(SimTime::ZERO),
-        drawn: plan.describe(),
+        generated: plan.describe(),
         measured,
         faults,
         operations,

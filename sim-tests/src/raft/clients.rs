@@ -187,14 +187,14 @@ impl Clients {
         let next = Duration::from_nanos(exponential(&mut client.rng, half_life).max(1));
         let id = OperationId {
             host: node,
-            life: 0,
+            boot: 0,
             number: client.acts,
         };
         client.acts += 1;
         // What one operation draws has nothing to do with whether others take place.
         let own = ChaCha8Rng::seed_from_u64(client.rng.next_u64());
-        let takes_place = self.allowed.as_ref().is_none_or(|it| it.contains(&id));
-        if takes_place && ctx.is_up(node) {
+        let operation_enabled = self.allowed.as_ref().is_none_or(|it| it.contains(&id));
+        if operation_enabled && ctx.is_up(node) {
             self.done.push(id);
             let of_client = std::mem::replace(&mut client.rng, own);
             self.operate(node, role, harness, ctx);

@@ -16,9 +16,9 @@ use smalti_consensus::{
     Config, Creation, Discarded, Envelope, Event, Generation, Index, Input, LeadershipPreference,
     Member, Message, Outcome, Output, Phase, Relay, StopReason, StorageError, Vote,
 };
-use smalti_sim::bare::{Context, Environment, World};
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
+use smalti_sim::sans_io::{Context, Environment, EventLoop};
 use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};
 
@@ -36,7 +36,7 @@ use crate::Coverage;
 pub(super) type Ctx = Context<Input, Scheduled>;
 
 /// Members in their environment.
-pub(super) type Group = World<Driven, Cluster>;
+pub(super) type Group = EventLoop<Driven, Cluster>;
 
 /// What the environment schedules for itself.
 #[derive(Debug)]
@@ -278,7 +278,8 @@ impl Cluster {
         let mut delay = creation_delay(self.config());
         for other in self.live(ctx).into_iter().filter(|other| *other != node) {
             if self.node(other).seen.last.index > Index::ZERO {
-                may_create &= ctx.faults().is_cut(other, node) && !self.setup.told_of_creation;
+                may_create &=
+                    ctx.faults().is_partitioned(other, node) && !self.setup.told_of_creation;
             } else if !self.network.is_bonded(node, other) {
                 delay = creation_delay(self.config()) * 3;
             }
@@ -327,7 +328,7 @@ impl Cluster {
         let disk = &mut self.harness.node_mut(&peers::peer(node)).disk;
         let result = event(device, disk);
         if let Some((delay, id)) = device.start_sync(disk) {
-            let life = ctx.life(node);
+            let life = ctx.boot(node);
             ctx.schedule(ctx.now() + delay, Scheduled::Synced(node, life, id));
         }
         let Some(told) = result else {
@@ -433,14 +434,14 @@ impl Cluster {
     fn discarded(&mut self, given_up: &Discarded) {
         let Discarded {
             commands,
-            commands_in_all,
+            total_commands,
             ..
         } = given_up;
         self.coverage.reach(rare::DISCARDED);
         if *commands > 0 {
             self.coverage.reach(rare::DISCARDED_WITH_DATA);
         }
-        if commands < commands_in_all {
+        if commands < total_commands {
             self.coverage.reach(rare::DISCARDED_EARLY);
         }
         let of = given_up.version.generation;
@@ -545,7 +546,7 @@ impl Environment<Driven> for Cluster {
                 self.network.bonded(bonding, ctx);
             }
             Scheduled::Synced(node, life, sync) => {
-                if ctx.life(node) == life {
+                if ctx.boot(node) == life {
                     self.on_disk(node, ctx, |device, disk| device.finish_sync(sync, disk));
                 }
             }
@@ -595,9 +596,9 @@ impl Environment<Driven> for Cluster {
             Fault::FillDisk(node) => self.devices[disk(node)].is_full = true,
             Fault::FreeDisk(node) => self.devices[disk(node)].is_full = false,
             Fault::Links(_) => self.network.hurry(),
-            Fault::Mend(..)
+            Fault::RepairOneWay(..)
             | Fault::Repair(..)
-            | Fault::EndCut(..)
+            | Fault::EndPartitionOneWay(..)
             | Fault::EndPartition(..)
             | Fault::RepairAll
             | Fault::Restart(_) => self.look_at_bonds(ctx),

@@ -85,7 +85,7 @@ fn message(message: &Message, to: &mut TraceHasher) {
         }) => (term, seen, pre, is_granted).hash(to),
         Message::Append(append) => {
             (append.term, append.previous, append.commit).hash(to);
-            (append.kept_from, append.round).hash(to);
+            (append.first_retained, append.round).hash(to);
             entries(&append.entries, to);
         }
         Message::AppendReply(reply) => {
@@ -123,9 +123,9 @@ fn message(message: &Message, to: &mut TraceHasher) {
         }
         Message::Gone {
             first,
-            kept_from,
+            first_retained,
             commit,
-        } => (first, kept_from, commit).hash(to),
+        } => (first, first_retained, commit).hash(to),
         Message::Manifest(manifest) => {
             if let Some(manifest) = manifest {
                 self::manifest(manifest, to);

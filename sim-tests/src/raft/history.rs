@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use smalti_consensus::testing::{Command, CommandId, Ledger, Operation, value_of};
 use smalti_consensus::{Generation, Index};
 use smalti_sim::history::{ClientId, History};
-use smalti_sim::linearizability::{Checker, Model, Verdict};
+use smalti_sim::linearizability::{CheckResult, Checker, Model};
 use smalti_sim::time::SimTime;
 
 use super::clients::{Clients, End};
@@ -33,7 +33,7 @@ pub(super) fn check(
             let explained = explain(&accesses, first);
             return Err(format!("{generation}: {cause}; {explained}"));
         }
-        if thoroughly && let verdict @ Verdict::NotLinearizable(_) = judge(&accesses, first) {
+        if thoroughly && let verdict @ CheckResult::NotLinearizable(_) = judge(&accesses, first) {
             return Err(format!("{generation}: the log explains all, but {verdict}"));
         }
     }
@@ -149,13 +149,13 @@ fn follows_the_log(accesses: &[Access], first: &BTreeMap<u8, u64>) -> Result<(),
 /// What the checker says of a history that the log does not explain.
 fn explain(accesses: &[Access], first: BTreeMap<u8, u64>) -> String {
     match judge(accesses, first) {
-        Verdict::Linearizable => "another order explains it".to_owned(),
+        CheckResult::Linearizable => "another order explains it".to_owned(),
         verdict => verdict.to_string(),
     }
 }
 
 /// What the checker says of a history, of which it does not see the log.
-fn judge(accesses: &[Access], first: BTreeMap<u8, u64>) -> Verdict<Registers> {
+fn judge(accesses: &[Access], first: BTreeMap<u8, u64>) -> CheckResult<Registers> {
     let mut history = History::new();
     // A node has several operations open at once: each is a client of its own, so that times alone tell
     // what came before what.

@@ -159,8 +159,9 @@ impl Network {
     fn look_at(&mut self, first: NodeIndex, second: NodeIndex, is_over: bool, ctx: &mut Ctx) {
         let now = ctx.now();
         let place = self.place(first, second).0;
-        let is_cut = ctx.faults().is_cut(first, second) || ctx.faults().is_cut(second, first);
-        let reached = ctx.is_up(first) && ctx.is_up(second) && !is_cut && !is_over;
+        let is_partitioned = ctx.faults().is_partitioned(first, second)
+            || ctx.faults().is_partitioned(second, first);
+        let reached = ctx.is_up(first) && ctx.is_up(second) && !is_partitioned && !is_over;
         let pair = &mut self.pairs[place];
         if reached {
             pair.unreached_since = None;
@@ -183,7 +184,7 @@ impl Network {
             return;
         }
         let since = *pair.unreached_since.get_or_insert(now);
-        let is_told = is_over && !is_cut;
+        let is_told = is_over && !is_partitioned;
         if now.since(since) < self.rules.idle_timeout && !is_told {
             let missed_after = self.rules.missed_after;
             if missed_after.is_some_and(|after| now.since(since) >= after) {
@@ -272,9 +273,9 @@ impl Network {
                 }
             }
             Carriage::Streams => {
-                let is_cut = ctx.faults().is_cut(from, to);
+                let is_partitioned = ctx.faults().is_partitioned(from, to);
                 let way = &mut self.ways[(from.0 * self.nodes + to.0) as usize];
-                if is_cut || !way.held.is_empty() {
+                if is_partitioned || !way.held.is_empty() {
                     way.held.push_back((bond, envelope));
                 } else {
                     self.stream(from, to, bond, envelope, ctx);
@@ -309,7 +310,7 @@ impl Network {
     /// Sends what a cut has held back, if it is over.
     fn release(&mut self, from: NodeIndex, to: NodeIndex, ctx: &mut Ctx) {
         let place = (from.0 * self.nodes + to.0) as usize;
-        if self.ways[place].held.is_empty() || ctx.faults().is_cut(from, to) {
+        if self.ways[place].held.is_empty() || ctx.faults().is_partitioned(from, to) {
             return;
         }
         for (bond, envelope) in std::mem::take(&mut self.ways[place].held) {

@@ -186,7 +186,7 @@ impl Cluster {
     pub(super) fn copy_store(&mut self, node: NodeIndex, ctx: &Ctx) {
         if ctx.is_up(node) {
             let image = self.node(node).disk.image.clone();
-            let life = ctx.life(node);
+            let life = ctx.boot(node);
             self.stores.copied = Some(Copied { image, life });
         }
     }
@@ -208,7 +208,7 @@ impl Cluster {
             .and_then(|agreed| agreed.configuration())
             .map_or(0, |it| it.old_voters().count());
         let may_forget = copied.image.voters() >= VOTERS_MIN && voters >= VOTERS_MIN;
-        if ctx.is_up(node) || copied.life >= ctx.life(node) || !is_same || !may_forget {
+        if ctx.is_up(node) || copied.life >= ctx.boot(node) || !is_same || !may_forget {
             return;
         }
         if !self.all_know_a_run_since(then.boot, node, ctx) {

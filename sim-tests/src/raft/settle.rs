@@ -69,8 +69,8 @@ pub(super) fn heal(
         let others = others.filter(|other| !broken.contains(other)).collect();
         world.apply(match below(rng, 4) {
             0 => Fault::Crash(*node),
-            1 => Fault::Cut(vec![*node], others),
-            2 => Fault::Cut(others, vec![*node]),
+            1 => Fault::PartitionOneWay(vec![*node], others),
+            2 => Fault::PartitionOneWay(others, vec![*node]),
             _ => Fault::Partition(vec![*node], others),
         });
     }
@@ -417,7 +417,7 @@ fn named(machine: &Driven) -> BTreeSet<Member> {
     let status = machine.status();
     let mut committed = BTreeSet::new();
     let mut named = status.configuration.voters.clone();
-    for index in status.kept_from.0..=status.last.index.0 {
+    for index in status.first_retained.0..=status.last.index.0 {
         let voters = match machine.entry(Index(index)).map(|entry| &entry.payload) {
             Some(Payload::Genesis(genesis)) => [genesis.creator].into(),
             Some(Payload::Configuration(configuration)) => configuration.voters.clone(),
@@ -478,6 +478,7 @@ pub(super) fn limit(world: &Group, preferences: &[LeadershipPreference]) -> Dura
     let factors = preferences.iter().map(|preference| match preference {
         LeadershipPreference::Reluctant { factor } => *factor,
         LeadershipPreference::Normal | LeadershipPreference::Observer => 1,
+        _ => unreachable!("the test must handle the new variant"),
     });
     let factor = factors.max().unwrap_or(1);
     let timeout = config.election_timeout + config.election_timeout_jitter;

@@ -76,7 +76,7 @@ impl Cluster {
         let there = machine.entry(seen.last.index).map(|entry| entry.term);
         if status.last != seen.last
             && seen.last != Position::ZERO
-            && seen.last.index >= status.kept_from
+            && seen.last.index >= status.first_retained
             && there != Some(seen.last.term)
         {
             self.coverage.reach(rare::TRUNCATED);

@@ -133,7 +133,7 @@ async fn count<V: Version>(
             Err(CommandError::TimedOut(_) | CommandError::Unknown) => {}
             // A voter that has just come has not said yet which fields its version fills. What runs the application sees to it that writes are
             // refused no longer than a failover takes.
-            Err(CommandError::Unreadable { .. }) => {}
+            Err(CommandError::IncompatibleSchema { .. }) => {}
             Err(error) => return Err(format!("number {number}: {error}").into()),
         }
         if board.is_to_try()
@@ -141,7 +141,7 @@ async fn count<V: Version>(
         {
             match group.execute(novelty).await {
                 Ok(_) => board.hear(Said::Tried(None)),
-                Err(error @ CommandError::Unreadable { .. }) => {
+                Err(error @ CommandError::IncompatibleSchema { .. }) => {
                     board.hear(Said::Tried(Some(error.to_string())));
                 }
                 Err(CommandError::TimedOut(_) | CommandError::Unknown) => {}

@@ -113,7 +113,7 @@ impl Scenario for Rolling {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         &[REFUSED, AWAY, ACCEPTED, SNAPSHOT]
     }
 
@@ -149,7 +149,7 @@ impl Scenario for Rolling {
             .duration(limit);
         for host in 0..hosts {
             let (shared, config) = (shared.clone(), config.clone());
-            simulation = simulation.service_that_starts(
+            simulation = simulation.service_with_start_errors(
                 &name(host),
                 |builder| builder.with_data_dir("data"),
                 move |network| shared.clone().live(host as u32, network, config.clone()),

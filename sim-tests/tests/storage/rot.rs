@@ -62,7 +62,7 @@ fn rotten_bits_are_found_out_or_change_nothing() {
             End::Crashed => vec![run.durable(), before],
         };
         let count = 1 << run.rng.random_range(0..12);
-        run.disk.rot(FILE, count);
+        run.disk.corrupt(FILE, count);
         found_out += u32::from(is_found_out(&run, &allowed));
     }
     assert!((50..150).contains(&found_out), "{found_out}");

@@ -25,7 +25,7 @@ pub enum CopyError {
     /// The bytes are no value of this schema.
     Malformed(DecodeError),
     /// The schema does not say enough to tell.
-    Undescribed,
+    SchemaRequired,
 }
 
 /// Copies values that follow each other.
@@ -69,7 +69,7 @@ impl Copier {
         let copied = values.next_by(copy.place(&writer.root), depth);
         self.empty_parts = copy.empty_parts;
         copied.map_err(|error| match copy.is_undescribed {
-            true => CopyError::Undescribed,
+            true => CopyError::SchemaRequired,
             false => CopyError::Malformed(error),
         })
     }
@@ -354,7 +354,7 @@ mod tests {
         let typed = read.map(|read| (values.rest().len(), wire::encode(&read).unwrap()));
         let (mut values, mut to) = (Values::new(bytes), BytesMut::new());
         let copied = Copier::new().copy(&mut values, depth, Schema::of::<T>(), &mut to);
-        assert_ne!(copied, Err(CopyError::Undescribed));
+        assert_ne!(copied, Err(CopyError::SchemaRequired));
         [
             typed,
             copied.ok().map(|()| (values.rest().len(), to.to_vec())),
@@ -401,7 +401,7 @@ mod tests {
         let endless = Shape::Array(usize::MAX, Box::new(unit));
         let schema = Schema::new(endless, Vec::new());
         let copied = Copier::new().copy(&mut Values::new(&[]), 0, &schema, &mut BytesMut::new());
-        assert_eq!(copied, Err(CopyError::Undescribed));
+        assert_eq!(copied, Err(CopyError::SchemaRequired));
         // A type that holds nothing but itself has no value.
         let itself = super::super::shape::Type {
             name: "Itself".into(),
@@ -409,6 +409,6 @@ mod tests {
         };
         let schema = Schema::new(Shape::Type(0), vec![itself]);
         let copied = Copier::new().copy(&mut Values::new(&[]), 0, &schema, &mut BytesMut::new());
-        assert_eq!(copied, Err(CopyError::Undescribed));
+        assert_eq!(copied, Err(CopyError::SchemaRequired));
     }
 }

@@ -16,17 +16,17 @@ const TEXT_LEN_MAX: usize = 256;
 
 /// A place where what was written cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
-#[error("`{path}`: {there} there, {here} here")]
+#[error("`{path}`: {remote} there, {local} here")]
 pub struct Difference {
     /// The place, such as `Order.price`.
     #[serde(deserialize_with = "text::deserialize")]
     pub path: String,
     /// What was written there.
     #[serde(deserialize_with = "text::deserialize")]
-    pub there: String,
+    pub remote: String,
     /// What is read here.
     #[serde(deserialize_with = "text::deserialize")]
-    pub here: String,
+    pub local: String,
 }
 
 impl Difference {
@@ -34,8 +34,8 @@ impl Difference {
     pub(super) fn escaped(path: &str, there: &str, here: &str) -> Self {
         Self {
             path: text::escape(path),
-            there: text::escape(there),
-            here: text::escape(here),
+            remote: text::escape(there),
+            local: text::escape(here),
         }
     }
 
@@ -46,26 +46,26 @@ impl Difference {
         let schema = |digest: Digest| format!("schema {}", digest.short());
         Self {
             path: "value".to_owned(),
-            there: schema(there),
-            here: schema(here),
+            remote: schema(there),
+            local: schema(here),
         }
     }
 
     /// The same, seen from the other side.
     #[must_use]
-    pub fn turned(self) -> Self {
-        let (there, here) = (self.here, self.there);
+    pub fn reversed(self) -> Self {
+        let (there, here) = (self.local, self.remote);
         Self {
             path: self.path,
-            there,
-            here,
+            remote: there,
+            local: here,
         }
     }
 
     /// Truncates the strings, so that the difference fits into a message.
     #[doc(hidden)]
     pub fn shortened(mut self) -> Self {
-        for part in [&mut self.path, &mut self.there, &mut self.here] {
+        for part in [&mut self.path, &mut self.remote, &mut self.local] {
             *part = text::escape_within(part, TEXT_LEN_MAX);
         }
         self

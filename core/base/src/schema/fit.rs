@@ -17,7 +17,7 @@ const DIFFERENCES_MAX: usize = 8;
 
 /// How far a type can read what another one writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fit {
+pub struct Compatibility {
     /// Some values can be read, if only those in which a sequence has no elements or an option holds nothing.
     pub is_readable: bool,
     /// Where others cannot, the first places of them. Empty where all values can be read, as far as their types tell: a number may
@@ -25,7 +25,7 @@ pub struct Fit {
     pub differences: Vec<Difference>,
 }
 
-impl Fit {
+impl Compatibility {
     /// Nothing that a type of the schema `writer` writes can be read.
     #[must_use]
     pub fn none(writer: &Schema) -> Self {
@@ -40,7 +40,7 @@ impl Fit {
 
 /// How far `T` can read what a type of the schema `writer` writes.
 #[must_use]
-pub fn fit<T: DeserializeOwned>(writer: &Schema) -> Fit {
+pub fn fit<T: DeserializeOwned>(writer: &Schema) -> Compatibility {
     fit_by(writer, &|source| {
         source.read_all(PhantomData::<T>).map(drop)
     })
@@ -50,7 +50,7 @@ pub fn fit<T: DeserializeOwned>(writer: &Schema) -> Fit {
 pub(super) fn fit_by(
     writer: &Schema,
     read: &dyn Fn(&mut Source<'_, '_>) -> Result<(), Trouble>,
-) -> Fit {
+) -> Compatibility {
     let (mut is_readable, mut differences) = (false, Vec::new());
     let mut note = |trouble: Trouble| {
         if let ReadError::Differs(difference) = trouble.told(writer.path_root())
@@ -84,7 +84,7 @@ pub(super) fn fit_by(
         note(Trouble::unknown());
     }
     differences.truncate(DIFFERENCES_MAX);
-    Fit {
+    Compatibility {
         // What was not tried may be readable.
         is_readable: is_readable || examples.steps == 0,
         differences,
@@ -128,7 +128,7 @@ mod tests {
         }
     }
 
-    fn told(fit: &Fit) -> Vec<String> {
+    fn told(fit: &Compatibility) -> Vec<String> {
         fit.differences.iter().map(ToString::to_string).collect()
     }
 
@@ -138,7 +138,7 @@ mod tests {
             fit::<grown::Order>(Schema::of::<old::Order>()),
             fit::<old::Order>(Schema::of::<old::Order>()),
         ];
-        let whole = Fit {
+        let whole = Compatibility {
             is_readable: true,
             differences: Vec::new(),
         };
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_is_named_by_its_path() {
-        let fit_of = |fit: Fit| (fit.is_readable, told(&fit).join("; "));
+        let fit_of = |fit: Compatibility| (fit.is_readable, told(&fit).join("; "));
         let retyped = fit_of(fit::<changed::Order>(Schema::of::<old::Order>()));
         let says = "`Order.price`: u32 there, String here".to_owned();
         assert_eq!(retyped, (false, says));

@@ -73,7 +73,7 @@ pub use compare::difference;
 pub use copy::{Copier, CopyError};
 pub use difference::{Difference, ReadError};
 pub use filled::Field;
-pub use fit::{Fit, fit};
+pub use fit::{Compatibility, fit};
 pub use json::to_json;
 pub use known::{TypeInfo, encode_exactly, encode_into, encode_readable, filled, is_same};
 pub use lost::lost;

@@ -100,7 +100,7 @@ pub enum QueueChange<P, K, V> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inserted<P, K, V> {
     /// The priority and the value that the key had before.
-    pub former: Option<(P, V)>,
+    pub previous: Option<(P, V)>,
     /// The entry that was given up for the capacity: it may be the one that was inserted.
     pub evicted: Option<(P, K, V)>,
 }

@@ -24,7 +24,7 @@ pub struct Config {
     pub handshake_timeout: Duration,
     /// Messages that need not hurry wait so long for others to share a frame with. Default: 50 ms.
     #[serde(with = "humantime_serde")]
-    pub gather: Duration,
+    pub batch_delay: Duration,
     /// The node of the greater id dials so much later, so that both rarely dial at once. Default: 200 ms.
     #[serde(with = "humantime_serde")]
     pub second_dial_delay: Duration,
@@ -33,7 +33,7 @@ pub struct Config {
     pub redial: Backoff,
     /// Time before a bond is offered again to a peer that has refused it or has not answered. Default: 1 s to 30 s,
     /// jitter 0.5.
-    pub offer_again: Backoff,
+    pub offer_backoff: Backoff,
     /// The rule that this node breaks.
     #[cfg(feature = "testing")]
     #[serde(skip)]
@@ -49,10 +49,10 @@ impl Default for Config {
             heartbeat_jitter: Duration::from_millis(20),
             max_missed_heartbeats: 20,
             handshake_timeout: Duration::from_secs(5),
-            gather: Duration::from_millis(50),
+            batch_delay: Duration::from_millis(50),
             second_dial_delay: Duration::from_millis(200),
             redial: Backoff::default(),
-            offer_again: Backoff::new(first, max, 0.5).expect("1 s is below 30 s"),
+            offer_backoff: Backoff::new(first, max, 0.5).expect("1 s is below 30 s"),
             #[cfg(feature = "testing")]
             mutant: None,
         }
@@ -73,7 +73,7 @@ pub enum ConfigError {
     #[error(
         "a peer is given up after {silence:?} of silence, and pings are up to {longest:?} apart: raise max_missed_heartbeats, or lower heartbeat_jitter"
     )]
-    Impatient {
+    ElectionTimeoutTooShort {
         /// The silence after which a peer is given up.
         silence: Duration,
         /// The longest time between two pings.
@@ -87,10 +87,10 @@ impl Config {
         with_heartbeat_jitter(heartbeat_jitter: Duration);
         with_max_missed_heartbeats(max_missed_heartbeats: u32);
         with_handshake_timeout(handshake_timeout: Duration);
-        with_gather(gather: Duration);
+        with_batch_delay(batch_delay: Duration);
         with_second_dial_delay(second_dial_delay: Duration);
         with_redial(redial: Backoff);
-        with_offer_again(offer_again: Backoff);
+        with_offer_backoff(offer_backoff: Backoff);
     }
 
     /// Checks that the values make sense together.
@@ -110,7 +110,7 @@ impl Config {
             self.heartbeat_interval + self.heartbeat_jitter,
         );
         if silence < 2 * longest {
-            return Err(ConfigError::Impatient { silence, longest });
+            return Err(ConfigError::ElectionTimeoutTooShort { silence, longest });
         }
         Ok(())
     }
@@ -147,7 +147,7 @@ mod tests {
         };
         assert!(matches!(
             impatient.validate(),
-            Err(ConfigError::Impatient { .. })
+            Err(ConfigError::ElectionTimeoutTooShort { .. })
         ));
     }
 }

@@ -261,26 +261,26 @@ pub enum Event {
         /// The peer.
         peer: PeerId,
         /// Why.
-        why: Refusal,
+        why: BondRefusal,
     },
 }
 
 /// Why a bond does not come about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum BondRefusal {
     /// The peer says that it is not in the group. It is asked again, later and later.
     #[error("the peer is not in the group")]
     NotMember,
     /// The peer says that this node's proof is wrong. It is not asked again before its entry changes.
     #[error("the peer takes this node's proof of the group's key for wrong")]
-    Distrusted,
+    ProofRejected,
     /// The peer's proof is wrong. It is not asked again before its entry changes.
     #[error("the peer does not prove the group's key")]
     NotProved,
     /// The peer says that this node's proof that it may write is wrong. It is not asked again before its entry changes.
     #[error("the peer takes this node's proof of the group's write key for wrong")]
-    WriteDistrusted,
+    WriteProofRejected,
     /// The peer says that it may write, and its proof is wrong. It is not asked again before its entry changes.
     #[error("the peer does not prove the group's write key, though it says that it may write")]
     WriteNotProved,
@@ -298,13 +298,13 @@ pub enum Refusal {
     Other(CloseCode),
 }
 
-impl Refusal {
+impl BondRefusal {
     /// What the peer's code means.
     pub(super) const fn of(code: CloseCode) -> Self {
         match code {
             CloseCode::GROUP_NOT_MEMBER => Self::NotMember,
-            CloseCode::GROUP_NOT_PROVED => Self::Distrusted,
-            CloseCode::GROUP_WRITE_NOT_PROVED => Self::WriteDistrusted,
+            CloseCode::GROUP_NOT_PROVED => Self::ProofRejected,
+            CloseCode::GROUP_WRITE_NOT_PROVED => Self::WriteProofRejected,
             CloseCode::GROUP_TICKET_REJECTED => Self::TicketRejected,
             other => Self::Other(other),
         }
@@ -313,9 +313,10 @@ impl Refusal {
     /// Whether asking again may help.
     pub(super) const fn is_final(self) -> bool {
         match self {
-            Self::Distrusted | Self::NotProved | Self::WriteDistrusted | Self::WriteNotProved => {
-                true
-            }
+            Self::ProofRejected
+            | Self::NotProved
+            | Self::WriteProofRejected
+            | Self::WriteNotProved => true,
             Self::NotMember
             | Self::TicketRejected
             | Self::NoTicket
@@ -336,7 +337,7 @@ pub enum Loss {
     Left,
     /// The peer takes the bond back, or offered it anew with a wrong proof.
     #[error("the bond was refused: {0}")]
-    Refused(Refusal),
+    Refused(BondRefusal),
     /// The link has ended, with the peer's code where it gave one.
     #[error("the link has ended{}", .0.map(|code| format!(": {code}")).unwrap_or_default())]
     Closed(Option<CloseCode>),
@@ -386,7 +387,7 @@ pub enum BondState {
         since: Instant,
     },
     /// It was refused, or the peer has left (`None`).
-    Apart(Option<Refusal>),
+    Refused(Option<BondRefusal>),
 }
 
 /// What has happened since the start, in numbers.

@@ -9,7 +9,7 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
-use super::io::{BondState, Event, LinkId, Loss, Output, Refusal};
+use super::io::{BondRefusal, BondState, Event, LinkId, Loss, Output};
 use super::line::Line;
 use super::messages::Item;
 use super::outbox::Said;
@@ -58,7 +58,7 @@ struct Bond {
     may_write: bool,
     failures: u32,
     /// The refusal that was reported last.
-    reported: Option<Refusal>,
+    reported: Option<BondRefusal>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ enum Phase {
     Bonded { since: Instant },
     /// It did not come about, or the peer has left (`None`); offered again then, if it is still wanted.
     Apart {
-        why: Option<Refusal>,
+        why: Option<BondRefusal>,
         retry_at: Instant,
     },
     /// This node is not in the group.
@@ -179,7 +179,7 @@ impl Link {
         Some(match self.bonds.get(&group)?.phase {
             Phase::Offered { .. } => BondState::Proving,
             Phase::Bonded { since } => BondState::Bonded { since },
-            Phase::Apart { why, .. } => BondState::Apart(why),
+            Phase::Apart { why, .. } => BondState::Refused(why),
             Phase::Left => return None,
         })
     }
@@ -288,7 +288,8 @@ impl Link {
         if is_bonded {
             let said = Said::Message(payload);
             shared.stats.dropped += if can_wait {
-                self.line.say_by(now + shared.config.gather, group, said)
+                self.line
+                    .say_by(now + shared.config.batch_delay, group, said)
             } else {
                 // A busy link needs no frames for its pings.
                 self.ping_early(now, now + shared.config.earliest_ping(), shared);
@@ -333,7 +334,7 @@ impl Link {
                 return self.take_offer(now, group, proofs, reply, interest, shared);
             }
             Item::Refuse { group, code } => {
-                self.take_refusal(now, group, Refusal::of(code), interest, shared);
+                self.take_refusal(now, group, BondRefusal::of(code), interest, shared);
             }
             Item::Depart(group) => {
                 self.held.remove(&group);
@@ -377,7 +378,7 @@ impl Link {
                     .key
                     .verify(self.candidate.side, group, &self.ends, proof));
         if !is_proved {
-            return self.take_wrong_proof(now, group, Refusal::NotProved, interest, shared);
+            return self.take_wrong_proof(now, group, BondRefusal::NotProved, interest, shared);
         }
         // A peer that the group asks for a ticket is no member of it without one, whatever keys it knows.
         let is_unchecked = mutant!(shared.config, TicketNotAsked);
@@ -417,7 +418,7 @@ impl Link {
                 return Err(Closing::violation(CloseCode::GROUP_WRITE_NOT_PROVED));
             }
         } else if !(keys.write).verify(peer_side, group, &self.ends, write.as_ref()) {
-            self.take_wrong_proof(now, group, Refusal::WriteNotProved, interest, shared)?;
+            self.take_wrong_proof(now, group, BondRefusal::WriteNotProved, interest, shared)?;
             return self.count_idle_offer(now, WRITE_PROOF_WEIGHT, shared);
         }
         let weight = write.map_or(1, |_| WRITE_PROOF_WEIGHT);
@@ -482,7 +483,7 @@ impl Link {
             self.say(group, Said::Refuse(code), shared);
         }
         if let Some(Phase::Offered { .. } | Phase::Bonded { .. }) = phase {
-            let why = Refusal::NoTicket;
+            let why = BondRefusal::NoTicket;
             self.unbond(group, Loss::Refused(why), shared);
             self.part(now, group, Some(why), shared);
         }
@@ -496,18 +497,18 @@ impl Link {
         &mut self,
         now: Instant,
         group: GroupId,
-        why: Refusal,
+        why: BondRefusal,
         interest: &mut Interest,
         shared: &mut Shared,
     ) -> Result<(), Closing> {
         shared.stats.wrong_proofs += 1;
         let code = match why {
-            Refusal::WriteNotProved => CloseCode::GROUP_WRITE_NOT_PROVED,
+            BondRefusal::WriteNotProved => CloseCode::GROUP_WRITE_NOT_PROVED,
             _ => CloseCode::GROUP_NOT_PROVED,
         };
         let phase = self.bond(group).phase;
         if let Phase::Apart {
-            why: Some(Refusal::NotProved | Refusal::WriteNotProved),
+            why: Some(BondRefusal::NotProved | BondRefusal::WriteNotProved),
             ..
         } = phase
         {
@@ -524,7 +525,7 @@ impl Link {
         &mut self,
         now: Instant,
         group: GroupId,
-        why: Refusal,
+        why: BondRefusal,
         interest: &mut Interest,
         shared: &mut Shared,
     ) {
@@ -617,7 +618,13 @@ impl Link {
     }
 
     /// Notes that there is no bond, and when to offer it again.
-    fn part(&mut self, now: Instant, group: GroupId, why: Option<Refusal>, shared: &mut Shared) {
+    fn part(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        why: Option<BondRefusal>,
+        shared: &mut Shared,
+    ) {
         let peer = self.peer;
         let patience = shared.config.silence();
         let bond = self.bond(group);
@@ -626,12 +633,12 @@ impl Link {
             bond.failures = 0;
         }
         bond.failures = bond.failures.saturating_add(1);
-        let retry_at = if why.is_some_and(Refusal::is_final) {
+        let retry_at = if why.is_some_and(BondRefusal::is_final) {
             Instant::FAR_FUTURE
         } else {
             now + shared
                 .config
-                .offer_again
+                .offer_backoff
                 .delay(bond.failures, &mut shared.rng)
         };
         bond.phase = Phase::Apart { why, retry_at };
@@ -722,7 +729,7 @@ impl Link {
             }
         }
         for group in unanswered {
-            self.part(now, group, Some(Refusal::NoAnswer), shared);
+            self.part(now, group, Some(BondRefusal::NoAnswer), shared);
         }
         self.offer_wanted(now, interest, shared);
     }

@@ -21,7 +21,7 @@ mod silence;
 mod together;
 
 pub use config::{Config, ConfigError};
-pub use io::{BondInfo, BondState, Event, Input, LinkId, Loss, Output, Refusal, Stats};
+pub use io::{BondInfo, BondRefusal, BondState, Event, Input, LinkId, Loss, Output, Stats};
 pub use machine::Bonds;
 pub use messages::{
     FRAME_LEN_MAX, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item, ItemError,

@@ -252,7 +252,7 @@ impl Config {
             });
         }
         if self.election_timeout < 2 * (self.heartbeat_interval + self.heartbeat_jitter) {
-            return Err(ConfigError::Impatient {
+            return Err(ConfigError::ElectionTimeoutTooShort {
                 election_timeout: self.election_timeout,
                 heartbeat: self.heartbeat_interval + self.heartbeat_jitter,
             });
@@ -297,7 +297,7 @@ pub enum ConfigError {
     #[error(
         "the election timeout of {election_timeout:?} is below twice the longest heartbeat interval, {heartbeat:?}: raise it, or lower heartbeat_interval and heartbeat_jitter"
     )]
-    Impatient {
+    ElectionTimeoutTooShort {
         /// The election timeout.
         election_timeout: Duration,
         /// The longest interval between two heartbeats.

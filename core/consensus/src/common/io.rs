@@ -367,7 +367,7 @@ pub struct Discarded {
     pub commands: u64,
     /// Commands of clients that were applied in that generation in all: more than the state holds where the
     /// member was told of the end before it had applied everything.
-    pub commands_in_all: u64,
+    pub total_commands: u64,
     /// The state that was discarded, as chunks for [`StateMachine::restore`](crate::StateMachine::restore).
     pub state: Vec<Bytes>,
 }

@@ -155,7 +155,7 @@ pub enum Message {
         /// The first that was asked for.
         first: Index,
         /// The lowest index that the source still has; above its last where it has no log.
-        kept_from: Index,
+        first_retained: Index,
         /// How far the source knows the log to be committed.
         commit: Index,
     },
@@ -450,7 +450,7 @@ pub struct Append {
     /// How far the leader knows the log to be committed.
     pub commit: Index,
     /// The lowest index of which the leader still has the entry.
-    pub kept_from: Index,
+    pub first_retained: Index,
     /// The leader's latest round: its echo shows that the follower still followed when the round began. Or [`NO_ROUND`](Self::NO_ROUND).
     pub round: u64,
     /// Whether this is a periodic heartbeat of an idle group, which may be delayed together with

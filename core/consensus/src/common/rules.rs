@@ -106,7 +106,7 @@ pub enum Difference {
         uses: u16,
     },
     /// The other node's version of Smalti is too old for the group.
-    TooOldThere {
+    PeerTooOld {
         /// The latest release of the rules that it knows.
         knows: u16,
         /// The release that the group uses.
@@ -135,7 +135,7 @@ impl Terms {
         }
         difference((self.machine, self.knows), (theirs.machine, theirs.uses)).or_else(|| {
             let (knows, uses) = (theirs.knows, self.uses);
-            (uses > knows).then_some(Difference::TooOldThere { knows, uses })
+            (uses > knows).then_some(Difference::PeerTooOld { knows, uses })
         })
     }
 }
@@ -164,7 +164,7 @@ impl fmt::Display for Difference {
                 f,
                 "the group uses rules of release {uses}, and this version of Smalti knows {knows} at most; upgrade this node"
             ),
-            Self::TooOldThere { knows, uses } => write!(
+            Self::PeerTooOld { knows, uses } => write!(
                 f,
                 "the group uses rules of release {uses}, and the other node's version of Smalti knows {knows} at most; upgrade it"
             ),

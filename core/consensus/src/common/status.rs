@@ -71,7 +71,7 @@ pub struct Status<'a> {
     /// The leader has said that this node may be stopped now: the others go on without it.
     pub may_stop: bool,
     /// The lowest index of which it has the entry.
-    pub kept_from: Index,
+    pub first_retained: Index,
     /// The voters in force.
     pub configuration: &'a Configuration,
 }

@@ -353,7 +353,7 @@ impl Creator {
             return None;
         }
         match rival {
-            Some(Waiting::Members { members, .. }) => Some(Waiting::Rival(members)),
+            Some(Waiting::Members { members, .. }) => Some(Waiting::CompetingGeneration(members)),
             other => other.or_else(|| self.missing_quorum(now, peers)),
         }
     }

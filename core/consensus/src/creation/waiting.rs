@@ -43,7 +43,7 @@ pub enum Waiting {
         members: Arc<[PeerId]>,
     },
     /// The node's generation is not confirmed, because these nodes have registered another one.
-    Rival(Arc<[PeerId]>),
+    CompetingGeneration(Arc<[PeerId]>),
     /// The group has no writer, and the node is waiting up to 30 s for a reader's certified state.
     Readers,
     /// The group does not exist, and the node is configured with `join_only`.
@@ -55,7 +55,7 @@ pub enum Waiting {
     /// The registration table of this bootstrap peer is full.
     TableFull(PeerId),
     /// This member has an option that is incompatible with this node's.
-    Differs(PeerId, Difference),
+    Incompatible(PeerId, Difference),
 }
 
 impl fmt::Display for Waiting {
@@ -104,7 +104,7 @@ impl fmt::Display for Waiting {
                  `smalti group delete` if an unauthorized node has created the group",
                 ids(members)
             ),
-            Self::Rival(members) => write!(
+            Self::CompetingGeneration(members) => write!(
                 f,
                 "another generation of the group is registered{}; restore the connection to its \
                  members",
@@ -126,7 +126,7 @@ impl fmt::Display for Waiting {
                 "the registration table of bootstrap peer {} is full; delete unused groups",
                 peer.short()
             ),
-            Self::Differs(peer, difference) => {
+            Self::Incompatible(peer, difference) => {
                 write!(f, "node {} is in the group, and {difference}", peer.short())
             }
         }

@@ -62,7 +62,7 @@ impl Certifier {
             };
         }
         self.snapshot = snapshot;
-        let whole = (log.kept_from() == Index(1)).then_some(None);
+        let whole = (log.first_retained() == Index(1)).then_some(None);
         let wanted: Vec<_> = whole.into_iter().chain(snapshot.map(Some)).collect();
         (self.stretches).retain(|stretch| wanted.contains(&stretch.after));
         for after in wanted {

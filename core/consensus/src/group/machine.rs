@@ -218,7 +218,7 @@ impl<S: StateMachine> GroupMachine<S> {
             stalled: group.recovering.stalled(),
             sought: &group.recovering.sought,
             may_stop: group.may_stop(self.now),
-            kept_from: raft.log().kept_from(),
+            first_retained: raft.log().first_retained(),
             configuration: raft.log().configuration(),
         }
     }

@@ -42,11 +42,11 @@ pub struct GroupKey {
 
 impl GroupKey {
     /// Memory that stretching a text takes, in KiB.
-    pub const STRETCH_KIB: u32 = 64 * 1_024;
+    pub const KDF_MEMORY_KIB: u32 = 64 * 1_024;
     /// Passes over that memory.
-    pub const STRETCH_PASSES: u32 = 3;
+    pub const KDF_PASSES: u32 = 3;
     /// Lanes of that memory.
-    pub const STRETCH_LANES: u32 = 4;
+    pub const KDF_LANES: u32 = 4;
 
     /// Creates a key from a public name. Every node of the network can join the group.
     ///
@@ -218,9 +218,9 @@ pub(super) fn of_text(text: &str, salt: &[u8], key: &mut [u8; 32]) {
         return;
     }
     let params = Params::new(
-        GroupKey::STRETCH_KIB,
-        GroupKey::STRETCH_PASSES,
-        GroupKey::STRETCH_LANES,
+        GroupKey::KDF_MEMORY_KIB,
+        GroupKey::KDF_PASSES,
+        GroupKey::KDF_LANES,
         Some(32),
     );
     let params = params.expect("the parameters are constants within Argon2's limits");

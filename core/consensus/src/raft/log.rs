@@ -51,7 +51,7 @@ impl Log {
     }
 
     /// The lowest index that is kept, or would be.
-    pub(crate) const fn kept_from(&self) -> Index {
+    pub(crate) const fn first_retained(&self) -> Index {
         self.base.index.next()
     }
 
@@ -61,7 +61,7 @@ impl Log {
     }
 
     pub(crate) fn entry(&self, index: Index) -> Option<&Entry> {
-        let offset = index.0.checked_sub(self.kept_from().0)?;
+        let offset = index.0.checked_sub(self.first_retained().0)?;
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
@@ -150,7 +150,7 @@ impl Log {
 
     /// Drops the entry at `from` and all after it, configurations included.
     pub(crate) fn truncate_from(&mut self, from: Index) {
-        let keep = from.0.saturating_sub(self.kept_from().0);
+        let keep = from.0.saturating_sub(self.first_retained().0);
         self.entries
             .truncate(usize::try_from(keep).unwrap_or(usize::MAX));
         let last = self.last().index;
@@ -174,7 +174,7 @@ impl Log {
 
     /// Entries from `from` on: at least one where there is one, then as many as `bytes` allow.
     pub(crate) fn slice(&self, from: Index, bytes: usize, count: usize) -> Vec<Entry> {
-        let offset = from.0.saturating_sub(self.kept_from().0);
+        let offset = from.0.saturating_sub(self.first_retained().0);
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let mut left = bytes;
         let taken = self.entries.iter().skip(offset).take(count);
@@ -218,7 +218,7 @@ impl Log {
     pub(crate) fn check(&self, fully: bool) {
         let first = self.entries.front().map(|entry| entry.index);
         assert!(
-            first.is_none_or(|first| first == self.kept_from()),
+            first.is_none_or(|first| first == self.first_retained()),
             "the log begins at {first:?} after {}",
             self.base
         );
@@ -283,7 +283,7 @@ mod tests {
         let mut log = log(&[1, 1, 2, 3]);
         log.compact_through(Index(2));
         assert_eq!(log.base(), position(2, 1));
-        assert_eq!(log.kept_from(), Index(3));
+        assert_eq!(log.first_retained(), Index(3));
         assert!(log.has(position(2, 1)) && log.has(position(3, 2)));
         assert_eq!(log.term_at(Index(1)), None);
         log.compact_through(Index(9));

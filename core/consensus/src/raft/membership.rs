@@ -283,8 +283,8 @@ impl Raft {
         let timeout = self.config.heartbeat_interval * self.config.max_missed_heartbeats;
         let timeout = timeout.max(2 * self.config.election_timeout);
         // A new leader does not know yet how far the logs of the other members match.
-        let needs_snapshot =
-            progress.matched.next() < self.log.kept_from() && now.since(leading.since) > timeout;
+        let needs_snapshot = progress.matched.next() < self.log.first_retained()
+            && now.since(leading.since) > timeout;
         // The holder of a duplicate name looks like a successor until the voter is heard again.
         let is_replaced =
             ctx.successor_of(now, &voter.peer).is_some() && !self.is_reachable(ctx, now, voter);

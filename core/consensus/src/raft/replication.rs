@@ -27,7 +27,7 @@ impl Raft {
     /// `may_sleep`: nothing but Raft's rules would want the leader to say more.
     pub(crate) fn replicate(&mut self, ctx: &mut Context, now: Instant, may_sleep: bool) {
         let interval = self.jittered_heartbeat(ctx, now);
-        let (commit, last, kept_from) = (self.commit, self.last(), self.log.kept_from());
+        let (commit, last, first_retained) = (self.commit, self.last(), self.log.first_retained());
         let is_quiet = self.is_quiet(now);
         let State::Leader(leading) = &mut self.state else {
             return;
@@ -62,7 +62,7 @@ impl Raft {
                 previous,
                 entries,
                 commit,
-                kept_from,
+                first_retained,
                 round: if is_commit_alone {
                     Append::NO_ROUND
                 } else {
@@ -246,8 +246,8 @@ impl Raft {
         let (round, can_wait) = (append.round, append.can_wait);
         // Where the logs differ at the last entry that the leader does not keep any more, it has nothing
         // that could be compared below.
-        let is_gap = append.kept_from > append.previous.index
-            || append.kept_from > self.last().index.next()
+        let is_gap = append.first_retained > append.previous.index
+            || append.first_retained > self.last().index.next()
             || append.commit.0 > self.last().index.0.saturating_add(CATCH_UP_ENTRIES);
         let outcome = self.take(ctx, append);
         let outcome = match outcome {

@@ -634,8 +634,8 @@ impl LogView for Raft {
         self.log.entry(index)
     }
 
-    fn kept_from(&self) -> Index {
-        self.log.kept_from()
+    fn first_retained(&self) -> Index {
+        self.log.first_retained()
     }
 
     fn last_index(&self) -> Index {

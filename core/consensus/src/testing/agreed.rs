@@ -155,15 +155,15 @@ impl Agreed {
     }
 
     /// A leader of `term` must have all that was committed in terms before; `entry` gives what it has, from
-    /// `kept_from` on.
+    /// `first_retained` on.
     pub(super) fn is_complete<'a>(
         &self,
         term: Term,
         leader: Member,
-        kept_from: Index,
+        first_retained: Index,
         entry: impl Fn(Index) -> Option<&'a Entry>,
     ) {
-        let first = kept_from.0.max(1);
+        let first = first_retained.0.max(1);
         let above = self.committed.iter().skip(first as usize - 1).flatten();
         for committed in above.filter(|committed| committed.said_in < term) {
             let index = committed.entry.index;

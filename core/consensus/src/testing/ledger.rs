@@ -322,7 +322,7 @@ impl Agreed {
         if status.last == seen.last {
             return;
         }
-        let first = seen.kept_up_to(machine).next().max(status.kept_from);
+        let first = seen.kept_up_to(machine).next().max(status.first_retained);
         let mut previous = machine.entry(first.previous()).map(|entry| entry.term);
         for index in (first.0..=status.last.index.0).map(Index) {
             if let Some(entry) = machine.entry(index) {
@@ -344,12 +344,12 @@ impl Agreed {
             return None;
         }
         let mut newest = None;
-        let first = seen.commit.max(status.kept_from.previous()).next();
+        let first = seen.commit.max(status.first_retained.previous()).next();
         for index in (first.0..=status.commit.0).map(Index) {
             let Some(entry) = machine.entry(index) else {
                 panic!(
                     "{} has committed {index}, keeps the log from {}, and lacks the entry",
-                    status.me, status.kept_from
+                    status.me, status.first_retained
                 );
             };
             if self.commit(status.me, status.term, entry, gone) {
@@ -372,7 +372,7 @@ impl Agreed {
             status.term,
             status.last
         );
-        self.is_complete(status.term, status.me, status.kept_from, |index| {
+        self.is_complete(status.term, status.me, status.first_retained, |index| {
             machine.entry(index)
         });
     }

@@ -176,7 +176,7 @@ impl Ledger {
     pub(super) fn discarded(&self, given_up: &Discarded, reads_only: bool) {
         let Discarded {
             version,
-            commands_in_all,
+            total_commands,
             ..
         } = given_up;
         let agreed = self.find(&version.generation);
@@ -187,8 +187,8 @@ impl Ledger {
         let is_sealed = agreed.and_then(|agreed| agreed.merging.sealed()).is_some();
         let commands = agreed.map_or(0, |agreed| agreed.effects().len() as u64);
         assert!(
-            !is_sealed || commands <= *commands_in_all,
-            "{version:?} is discarded with {commands_in_all} commands, and {commands} were applied"
+            !is_sealed || commands <= *total_commands,
+            "{version:?} is discarded with {total_commands} commands, and {commands} were applied"
         );
     }
 

@@ -599,7 +599,7 @@ impl Interpreter {
                 }
             }
             _ => {
-                let entries: Vec<_> = (status.kept_from.0..=status.last.index.0)
+                let entries: Vec<_> = (status.first_retained.0..=status.last.index.0)
                     .filter_map(|index| machine.entry(Index(index)))
                     .map(|entry| names.entry(entry))
                     .collect();

@@ -157,9 +157,9 @@ impl Names {
             } => format!("{kind} [{}] commit {commit}", self.entries(entries)),
             Message::Gone {
                 first,
-                kept_from,
+                first_retained,
                 commit,
-            } => format!("{kind} {first} kept from {kept_from} commit {commit}"),
+            } => format!("{kind} {first} kept from {first_retained} commit {commit}"),
             Message::Manifest(manifest) => match manifest {
                 None => format!("{kind} none"),
                 Some(manifest) => format!(
@@ -292,17 +292,17 @@ impl Names {
         } else {
             format!(" [{}]", self.entries(&append.entries))
         };
-        let kept_from = if append.kept_from == Index(1) {
+        let first_retained = if append.first_retained == Index(1) {
             String::new()
         } else {
-            format!(" kept from {}", append.kept_from)
+            format!(" kept from {}", append.first_retained)
         };
         let round = match append.round {
             Append::NO_ROUND => String::new(),
             round => format!(" round {round}"),
         };
         format!(
-            "append t{} prev {}{entries} commit {}{kept_from}{round}",
+            "append t{} prev {}{entries} commit {}{first_retained}{round}",
             append.term,
             position(append.previous),
             append.commit,
@@ -417,7 +417,7 @@ impl Names {
                     version,
                     into,
                     commands,
-                    commands_in_all,
+                    total_commands,
                     state,
                 } = &**given_up;
                 let generation = self.generation(Some(&version.generation));
@@ -425,7 +425,7 @@ impl Names {
                 let state: Vec<_> = state.iter().map(|command| text(command)).collect();
                 let state = state.join(" ");
                 format!(
-                    "discards {generation} at {} for {into}, with {commands} of {commands_in_all} commands: {state}",
+                    "discards {generation} at {} for {into}, with {commands} of {total_commands} commands: {state}",
                     version.index
                 )
             }
@@ -520,7 +520,7 @@ impl Names {
             position(status.last),
             status.commit,
             status.applied,
-            status.kept_from,
+            status.first_retained,
             self.voters(status.configuration)
         )
     }

@@ -15,7 +15,7 @@ use sha2::Sha256;
 use smalti_base::time::{Duration, Instant};
 
 pub use self::reachable::{RELAY_ALPN, Reachable};
-pub use self::route::{Route, Way, is_made_up, made_up_address};
+pub use self::route::{RelayedPath, Route, is_made_up, made_up_address};
 
 /// What precedes each packet of a way.
 pub const HEADER_LEN: usize = 8;
@@ -91,7 +91,7 @@ pub struct Table {
 }
 
 struct Peer {
-    way: Way,
+    way: RelayedPath,
     key: Hmac<Sha256>,
     /// The straight way, while it works.
     straight: Option<SocketAddr>,
@@ -165,8 +165,8 @@ impl Peer {
 }
 
 impl Table {
-    /// See `Ways::open`.
-    pub fn open(&mut self, now: Instant, mut way: Way) -> SocketAddr {
+    /// See `RelayPaths::open`.
+    pub fn open(&mut self, now: Instant, mut way: RelayedPath) -> SocketAddr {
         // The operating system refuses to send to such, and then sends no more joined packets.
         way.candidates
             .retain(|it| it.port() != 0 && !it.ip().is_unspecified() && !it.ip().is_multicast());
@@ -194,7 +194,7 @@ impl Table {
         address
     }
 
-    /// See `Ways::relay`.
+    /// See `RelayPaths::relay`.
     pub fn relay(&mut self, now: Instant, routes: [Route; 2], ends: [SocketAddr; 2]) -> bool {
         let has_room = |end: &SocketAddr| {
             let carried = self.carried.get(end);
@@ -218,7 +218,7 @@ impl Table {
         true
     }
 
-    /// See `Ways::moved`.
+    /// See `RelayPaths::moved`.
     pub fn moved(&mut self, from: SocketAddr, to: SocketAddr) {
         let Some(mut carried) = self.carried.remove(&from) else {
             return;
@@ -234,8 +234,8 @@ impl Table {
         self.carried.insert(to, carried);
     }
 
-    /// See `Ways::straight`.
-    pub fn straight(&self, address: &SocketAddr) -> Option<SocketAddr> {
+    /// See `RelayPaths::direct_address`.
+    pub fn direct_address(&self, address: &SocketAddr) -> Option<SocketAddr> {
         self.peers.get(address)?.straight
     }
 
@@ -455,7 +455,7 @@ mod tests {
     impl World {
         fn new() -> Self {
             let now = Instant::from_nanos(1);
-            let way = |to_peer, from_peer, candidate| Way {
+            let way = |to_peer, from_peer, candidate| RelayedPath {
                 relay: at(RELAY),
                 to_peer,
                 from_peer,

@@ -8,7 +8,7 @@ pub type Route = u64;
 
 /// What one end knows of the way to the other.
 #[derive(Clone)]
-pub struct Way {
+pub struct RelayedPath {
     /// Where the relay is.
     pub relay: SocketAddr,
     /// Marks the packets to the peer.
@@ -21,7 +21,7 @@ pub struct Way {
     pub candidates: Vec<SocketAddr>,
 }
 
-impl fmt::Debug for Way {
+impl fmt::Debug for RelayedPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Without the secret.
         write!(f, "Way(by {}, maybe {:?})", self.relay, self.candidates)

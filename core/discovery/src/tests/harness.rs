@@ -132,9 +132,9 @@ impl Net {
     }
 
     /// Makes links between `a` and `b` impossible, or possible again.
-    pub(super) fn set_cut(&mut self, a: usize, b: usize, is_cut: bool) {
+    pub(super) fn set_cut(&mut self, a: usize, b: usize, is_partitioned: bool) {
         let (a, b) = (self.ids[a], self.ids[b]);
-        if is_cut {
+        if is_partitioned {
             self.cut.extend([(a, b), (b, a)]);
             self.unlink(a, b, true);
             self.break_sessions(|x, y| (x, y) == (a, b) || (x, y) == (b, a));
@@ -145,10 +145,10 @@ impl Net {
     }
 
     /// Cuts the nodes in two: those below `half` and the others; or heals the cut.
-    pub(super) fn set_split(&mut self, half: usize, is_cut: bool) {
+    pub(super) fn set_split(&mut self, half: usize, is_partitioned: bool) {
         for a in 0..half {
             for b in half..self.ids.len() {
-                self.set_cut(a, b, is_cut);
+                self.set_cut(a, b, is_partitioned);
             }
         }
     }
@@ -417,7 +417,7 @@ impl Net {
                 && running.iter().all(|(id, other)| {
                     catalog
                         .get(id)
-                        .is_some_and(|entry| entry.says_the_same_as(other.machine.local()))
+                        .is_some_and(|entry| entry.has_same_content(other.machine.local()))
                 })
         })
     }

@@ -6,7 +6,7 @@ use smalti_base::time::{Duration, Instant, WallTime};
 
 use super::super::catalog::Catalog;
 use super::super::entry::Content;
-use super::super::io::Refusal;
+use super::super::io::EntryRefusal;
 use super::super::records::{Merged, Records};
 use super::super::*;
 use crate::testing::EPOCH;
@@ -188,9 +188,14 @@ fn entries_are_refused_by_the_rules() {
             "too old",
             entry(1, 0, 0, 0, false),
             300_000,
-            Err(Refusal::Stale),
+            Err(EntryRefusal::Stale),
         ),
-        ("another network", foreign, 0, Err(Refusal::OtherNetwork)),
+        (
+            "another network",
+            foreign,
+            0,
+            Err(EntryRefusal::OtherNetwork),
+        ),
     ] {
         let mut records = records(Instant::ZERO);
         assert_eq!(records.accept(minute, entry, age_ms), expected, "{what}");
@@ -222,7 +227,10 @@ fn what_was_purged_comes_back_only_newer() {
     let purged = Instant::ZERO + Duration::from_secs(300);
     assert_eq!(records.next_purge(), purged);
     assert_eq!(records.purge(purged), Some(old.clone()));
-    assert_eq!(records.accept(purged, old.clone(), 1), Err(Refusal::Stale));
+    assert_eq!(
+        records.accept(purged, old.clone(), 1),
+        Err(EntryRefusal::Stale)
+    );
     assert_eq!(
         records.accept(purged, entry(1, 0, 6, 0, false), 1),
         Ok(Merged::New)
@@ -241,18 +249,21 @@ fn a_later_run_is_known_after_a_purge_by_its_age_whatever_its_version() {
     // The clock of run 7 was an hour ahead, that of run 8 was not.
     let before = entry(1, 3_600_000_000, 5, 7, false);
     let after = entry(1, 0, 0, 8, false);
-    for (made_after, expected) in [(11, Ok(Merged::New)), (10, Err(Refusal::Stale))] {
+    for (made_after, expected) in [(11, Ok(Merged::New)), (10, Err(EntryRefusal::Stale))] {
         let mut records = records(Instant::ZERO);
         records.accept(at(20), before.clone(), 0).unwrap();
         records.bury(at(40), before.id());
         // The same run is known to have said this before.
         let same_run = entry(1, 3_600_000_000, 4, 7, false);
-        assert_eq!(records.accept(at(40), same_run, 0), Err(Refusal::Stale));
+        assert_eq!(
+            records.accept(at(40), same_run, 0),
+            Err(EntryRefusal::Stale)
+        );
         let age_ms = 20_000 - made_after * 1_000;
         assert_eq!(records.accept(at(40), after.clone(), age_ms), expected);
         assert_eq!(
             records.accept(at(40), before.clone(), 0),
-            Err(Refusal::Stale)
+            Err(EntryRefusal::Stale)
         );
         records.check_invariants();
     }

@@ -519,7 +519,7 @@ fn entries_by_hand_stay_here_and_yield_to_signed_ones() {
     single.request(Command::Remove(peer(9).id)).unwrap();
     assert_eq!(single.machine.catalog().peers_count(), 2);
     let refused = single.request(Command::Feed(entry(9, 60_000_000, 0, 0, false)));
-    assert_eq!(refused, Err(RequestError::Refused(Refusal::Stale)));
+    assert_eq!(refused, Err(RequestError::Refused(EntryRefusal::Stale)));
     single
         .request(Command::Feed(entry(9, 60_000_000, 1, 0, false)))
         .unwrap();
@@ -535,7 +535,7 @@ fn requests_about_oneself_are_refused() {
         Command::Remove(local.id),
         Command::Insert(PeerEntry::new(NetworkId::from("test"), local)),
     ] {
-        assert_eq!(single.request(command), Err(RequestError::Oneself));
+        assert_eq!(single.request(command), Err(RequestError::LocalPeer));
     }
 }
 

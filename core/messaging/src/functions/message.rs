@@ -30,7 +30,7 @@ pub enum Message {
     /// The caller's first message. The request follows.
     Call(Box<Call>),
     /// The handler has not begun, and never will.
-    Refused(Refusal),
+    Refused(CallRefusal),
     /// The types of what follows, where the caller has others.
     Described(Types),
     /// A reply follows, and more after it.
@@ -147,7 +147,7 @@ impl Described {
 /// Why a handler has not begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum CallRefusal {
     /// The node does not serve the function (any more).
     #[error("the node does not serve this function")]
     UnknownFunction,
@@ -159,13 +159,13 @@ pub enum Refusal {
     Rejected,
     /// The handler's type cannot read the request.
     #[error("the handler cannot read the request: {0}")]
-    Unreadable(Difference),
+    IncompatibleSchema(Difference),
     /// The handler's node has restarted since the first attempt, or no longer keeps outcomes from that time. So it cannot tell whether the function has run.
     #[error("the handler does not know what became of an earlier attempt")]
     Forgotten,
     /// The handler has other types, and needs to know that of the request.
     #[error("the handler has other types")]
-    Undescribed,
+    SchemaRequired,
     /// The function gives several replies, and keeps none for repetitions.
     #[error("a function with several replies takes no keys")]
     KeyRefused,

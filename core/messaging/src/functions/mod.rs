@@ -30,6 +30,6 @@ pub mod outcomes;
 pub mod retries;
 
 pub use message::{
-    CALL_LEN_MAX, Call, Described, FUNCTIONS_ALPN, FUNCTIONS_MAX, Key, Message, Offered,
-    PAYLOAD_LEN_MAX, Refusal, Repeats, Types,
+    CALL_LEN_MAX, Call, CallRefusal, Described, FUNCTIONS_ALPN, FUNCTIONS_MAX, Key, Message,
+    Offered, PAYLOAD_LEN_MAX, Repeats, Types,
 };

@@ -108,7 +108,7 @@ pub enum Reply {
         max: u64,
     },
     /// The stream ends here.
-    Refused(Refusal),
+    Refused(SubscriptionRefusal),
 }
 
 /// Whether a consumer can read messages of another type than its own.
@@ -132,14 +132,14 @@ pub struct Place {
 /// Why a producer does not accept a consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum SubscriptionRefusal {
     /// The node does not produce the stream (any more).
     #[error("the node does not produce this stream")]
     UnknownStream,
-    /// The two sides have different types under one stream id, and the consumer cannot read the producer's. `there` is the other
+    /// The two sides have different types under one stream id, and the consumer cannot read the producer's. `remote` is the other
     /// side's.
     #[error("the consumer's type cannot read the producer's messages: {0}")]
-    Unreadable(Difference),
+    IncompatibleSchema(Difference),
     /// The producer's predicate does not accept the consumer's node.
     #[error("the producer does not accept this node")]
     Rejected,
@@ -163,13 +163,13 @@ pub enum Refusal {
     NoState,
 }
 
-impl Refusal {
+impl SubscriptionRefusal {
     /// The code under which this refusal closes the stream.
     #[must_use]
     pub const fn code(&self) -> CloseCode {
         match self {
             Self::UnknownStream | Self::NoState => CloseCode::STREAM_NOT_FOUND,
-            Self::Unreadable(_) => CloseCode::STREAM_SCHEMA_DIFFERS,
+            Self::IncompatibleSchema(_) => CloseCode::STREAM_SCHEMA_DIFFERS,
             Self::Rejected => CloseCode::STREAM_REJECTED,
             Self::NoCapacity { .. } | Self::TooManyCriteria { .. } => CloseCode::STREAM_NO_CAPACITY,
             Self::ShuttingDown => CloseCode::STREAM_ENDED,
@@ -206,8 +206,8 @@ mod tests {
         };
         let difference = Difference {
             path: "a".repeat(9_999),
-            there: "ü".repeat(9_999),
-            here: "c".repeat(9_999),
+            remote: "ü".repeat(9_999),
+            local: "c".repeat(9_999),
         };
         let verdict = Verdict::Unreadable(difference.shortened());
         for encoded in [

@@ -28,6 +28,6 @@ pub mod segment;
 pub use criteria::{Criteria, CriteriaError};
 pub use message::{
     Beginning, ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, Place, ProducerInstance, REPLY_LEN_MAX,
-    Refusal, Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, Verdict,
+    Reply, STREAMS_ALPN, Subscribe, SubscribeFrom, SubscriptionRefusal, Verdict,
 };
 pub use smalti_base::backoff::{Backoff, BackoffError};

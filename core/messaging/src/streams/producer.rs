@@ -21,7 +21,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 
 use super::criteria::CRITERIA_MAX;
-use super::{ConsumerNumber, Criteria, ProducerInstance, Refusal, Subscribe};
+use super::{ConsumerNumber, Criteria, ProducerInstance, Subscribe, SubscriptionRefusal};
 
 /// The most consumers of a producer, whatever it is configured to.
 pub const CONSUMERS_MAX: usize = 16_384;
@@ -90,7 +90,7 @@ pub enum Input {
     Differs {
         /// The consumer's node.
         peer: PeerId,
-        /// Where the types differ; `there` is the consumer's.
+        /// Where the types differ; `remote` is the consumer's.
         difference: Difference,
         /// Whether it can read some.
         is_readable: bool,
@@ -145,7 +145,7 @@ pub enum Output {
         /// The request.
         id: SubscriptionId,
         /// Why.
-        refusal: Refusal,
+        refusal: SubscriptionRefusal,
     },
     /// End a subscription, or one that waits, at once; what is queued for it is lost to it.
     Disconnect {
@@ -196,13 +196,13 @@ pub enum Event {
         /// The consumer's node.
         peer: PeerId,
         /// Why.
-        refusal: Refusal,
+        refusal: SubscriptionRefusal,
     },
     /// A consumer has another type, which can read a part of the messages. It misses the others.
-    Differs {
+    SchemaDiffers {
         /// The consumer's node.
         peer: PeerId,
-        /// What it cannot read; `there` is the consumer's.
+        /// What it cannot read; `remote` is the consumer's.
         difference: Difference,
     },
 }
@@ -289,7 +289,7 @@ impl Machine {
         let max_waiting = self.config.max_waiting.min(WAITING_MAX);
         if is_full && self.waiting.len() - usize::from(waits) >= max_waiting {
             let max = max as u64;
-            self.refuse(id, peer, Refusal::NoCapacity { max });
+            self.refuse(id, peer, SubscriptionRefusal::NoCapacity { max });
             return;
         }
         // The consumer asks again because it has lost the subscription that still seems alive here.
@@ -313,24 +313,24 @@ impl Machine {
         }
     }
 
-    fn admit(&self, request: &Subscribe, accepted: bool) -> Result<(), Refusal> {
+    fn admit(&self, request: &Subscribe, accepted: bool) -> Result<(), SubscriptionRefusal> {
         if self.phase != Phase::Serving {
-            return Err(Refusal::ShuttingDown);
+            return Err(SubscriptionRefusal::ShuttingDown);
         }
         if !accepted {
-            return Err(Refusal::Rejected);
+            return Err(SubscriptionRefusal::Rejected);
         }
         self.admit_criteria(request.criteria.as_ref())
     }
 
     /// Each different criteria costs something for each message.
-    fn admit_criteria(&self, criteria: Option<&Criteria>) -> Result<(), Refusal> {
+    fn admit_criteria(&self, criteria: Option<&Criteria>) -> Result<(), SubscriptionRefusal> {
         match criteria {
             Some(new)
                 if self.criteria.len() >= CRITERIA_MAX && !self.criteria.contains_key(new) =>
             {
                 let max = CRITERIA_MAX as u64;
-                Err(Refusal::TooManyCriteria { max })
+                Err(SubscriptionRefusal::TooManyCriteria { max })
             }
             Some(_) | None => Ok(()),
         }
@@ -351,7 +351,7 @@ impl Machine {
             .push_back(Output::Event(Event::Subscribed { id, peer }));
     }
 
-    fn refuse(&mut self, id: SubscriptionId, peer: PeerId, refusal: Refusal) {
+    fn refuse(&mut self, id: SubscriptionId, peer: PeerId, refusal: SubscriptionRefusal) {
         self.outputs.push_back(Output::Refuse {
             id,
             refusal: refusal.clone(),
@@ -377,7 +377,11 @@ impl Machine {
     }
 
     /// Refuses those who wait and of whom `is_refused` says so.
-    fn refuse_waiting(&mut self, refusal: &Refusal, is_refused: impl Fn(&PeerId) -> bool) {
+    fn refuse_waiting(
+        &mut self,
+        refusal: &SubscriptionRefusal,
+        is_refused: impl Fn(&PeerId) -> bool,
+    ) {
         let refused: Vec<SubscriptionId> = self
             .waiting
             .iter()
@@ -508,9 +512,9 @@ impl smalti_base::Machine for Machine {
                 is_readable,
             } => {
                 let event = if is_readable {
-                    Event::Differs { peer, difference }
+                    Event::SchemaDiffers { peer, difference }
                 } else {
-                    let refusal = Refusal::Unreadable(difference);
+                    let refusal = SubscriptionRefusal::IncompatibleSchema(difference);
                     Event::Refused { peer, refusal }
                 };
                 self.outputs.push_back(Output::Event(event));
@@ -525,7 +529,7 @@ impl smalti_base::Machine for Machine {
                 for id in rejected {
                     self.disconnect(id, CloseCode::STREAM_REJECTED);
                 }
-                self.refuse_waiting(&Refusal::Rejected, |peer| {
+                self.refuse_waiting(&SubscriptionRefusal::Rejected, |peer| {
                     verdicts.get(peer) == Some(&false)
                 });
             }
@@ -556,7 +560,7 @@ impl smalti_base::Machine for Machine {
                         until: now + self.config.drain_timeout,
                     };
                     self.outputs.push_back(Output::Drain);
-                    self.refuse_waiting(&Refusal::ShuttingDown, |_| true);
+                    self.refuse_waiting(&SubscriptionRefusal::ShuttingDown, |_| true);
                 }
             }
         }
@@ -685,7 +689,7 @@ mod tests {
         }
     }
 
-    fn refuse(id: u64, refusal: Refusal) -> Output {
+    fn refuse(id: u64, refusal: SubscriptionRefusal) -> Output {
         Output::Refuse {
             id: SubscriptionId(id),
             refusal,
@@ -723,7 +727,7 @@ mod tests {
         for (id, peer) in [(2, 2), (3, 3), (4, 4)] {
             assert_eq!(handle(&mut machine, now, ask(id, peer, 0)), [wait(id, 2)]);
         }
-        let full = Refusal::NoCapacity { max: 2 };
+        let full = SubscriptionRefusal::NoCapacity { max: 2 };
         assert_eq!(handle(&mut machine, now, ask(5, 5, 0)), [refuse(5, full)]);
         // One who waits asks anew, and waits behind the others.
         assert_eq!(
@@ -751,7 +755,7 @@ mod tests {
         let verdicts = BTreeMap::from([(peer(2), false), (peer(3), true)]);
         assert_eq!(
             handle(&mut machine, now, Input::Verdicts(verdicts)),
-            [refuse(1, Refusal::Rejected)]
+            [refuse(1, SubscriptionRefusal::Rejected)]
         );
         // A consumer that leaves before it has a place needs none.
         assert_eq!(
@@ -760,7 +764,7 @@ mod tests {
         );
         assert_eq!(
             handle(&mut machine, now, Input::Retire),
-            [Output::Drain, refuse(3, Refusal::ShuttingDown)]
+            [Output::Drain, refuse(3, SubscriptionRefusal::ShuttingDown)]
         );
         assert_eq!(handle(&mut machine, now, ended(0)), [Output::Ended]);
     }
@@ -800,7 +804,7 @@ mod tests {
                 [accept(id)]
             );
         }
-        let refusal = Refusal::TooManyCriteria { max };
+        let refusal = SubscriptionRefusal::TooManyCriteria { max };
         assert_eq!(
             handle(&mut machine, now, with_criteria(max, max)),
             [refuse(max, refusal)]
@@ -847,11 +851,11 @@ mod tests {
             *accepted = false;
         }
         let refused = handle(&mut machine(Config::default()), Instant::ZERO, rejected);
-        assert_eq!(refused, [refuse(0, Refusal::Rejected)]);
+        assert_eq!(refused, [refuse(0, SubscriptionRefusal::Rejected)]);
         let mut retired = machine(Config::default());
         handle(&mut retired, Instant::ZERO, Input::Retire);
         let refused = handle(&mut retired, Instant::ZERO, ask(0, 1, 0));
-        assert_eq!(refused, [refuse(0, Refusal::ShuttingDown)]);
+        assert_eq!(refused, [refuse(0, SubscriptionRefusal::ShuttingDown)]);
     }
 
     #[test]
@@ -1095,7 +1099,7 @@ mod tests {
                     );
                     prop_assert!(!ended || refuses);
                     match output {
-                        Output::Event(Event::Differs { .. }) => {}
+                        Output::Event(Event::SchemaDiffers { .. }) => {}
                         Output::Accept { id, .. } => {
                             prop_assert!(waiting.remove(&id) || unanswered.take() == Some(id));
                             live.insert(id);

@@ -9,7 +9,7 @@ use smalti_collections::{Collection, Encode, Operations, Reply};
 
 /// Operations of one collection that are applied as one: all of them, with nothing of others between, or none.
 ///
-/// Each method gives a [`Ticket`] for what that operation gives, which [`Results`] are asked with.
+/// Each method gives a [`ResultIndex`] for what that operation gives, which [`Results`] are asked with.
 ///
 /// ```
 /// use smalti_core::collections::{Batch, Map};
@@ -27,7 +27,7 @@ pub struct Batch<C> {
 
 /// Stands for what one operation of a batch gives.
 #[derive(Clone, Copy, Debug)]
-pub struct Ticket<R> {
+pub struct ResultIndex<R> {
     place: u32,
     result: PhantomData<fn() -> R>,
 }
@@ -56,8 +56,8 @@ impl<C: Collection> Batch<C> {
     }
 
     /// Adds an operation that gives an `R`.
-    pub(crate) fn push<R>(&mut self, operation: &dyn Encode) -> Ticket<R> {
-        Ticket {
+    pub(crate) fn push<R>(&mut self, operation: &dyn Encode) -> ResultIndex<R> {
+        ResultIndex {
             place: self.operations.push(operation),
             result: PhantomData,
         }
@@ -108,7 +108,7 @@ impl Results {
     ///
     /// # Errors
     /// Where it is not what that operation gives: the ticket is of another batch, or the members run another build.
-    pub fn get<R: DeserializeOwned>(&self, ticket: &Ticket<R>) -> Result<R, DecodeError> {
+    pub fn get<R: DeserializeOwned>(&self, ticket: &ResultIndex<R>) -> Result<R, DecodeError> {
         let reply = self.0.get(ticket.place as usize);
         // What is not there is no encoding of anything but of nothing.
         decoded(reply.map_or(&[], |reply| &reply.encoded))

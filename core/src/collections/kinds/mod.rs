@@ -11,7 +11,7 @@ mod tests;
 mod typed;
 mod vec;
 
-pub use self::batch::{Batch, Results, Ticket};
+pub use self::batch::{Batch, ResultIndex, Results};
 pub use self::cell::Cell;
 pub use self::map::Map;
 pub use self::once::Once;

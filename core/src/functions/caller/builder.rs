@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::{Caller, Core, State, TIMEOUT, UNDER_WAY_MAX};
 use crate::discovery::{PeerCondition, PeerPredicate};
 use crate::functions::{Functions, call};
-use crate::meters::Served;
+use crate::meters::FunctionRole;
 use crate::task::Tasks;
 use crate::tickets::{TicketValidator, Validators};
 
@@ -34,6 +34,12 @@ pub struct CallerBuilder<Q, R, E> {
     validators: Validators,
     online_when: PeerCondition,
     types: PhantomData<fn(Q) -> (R, E)>,
+}
+
+impl<Q, R, E> std::fmt::Debug for CallerBuilder<Q, R, E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CallerBuilder").finish_non_exhaustive()
+    }
 }
 
 impl Functions {
@@ -133,10 +139,10 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             predicates: self.predicates,
             gate,
             online_when: self.online_when,
-            meter: functions
-                .0
-                .meters
-                .open((self.function, Served::Elsewhere), &self.function.label()),
+            meter: functions.0.meters.open(
+                (self.function, FunctionRole::Caller),
+                &self.function.label(),
+            ),
             places: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             state: Mutex::new(State {
                 catalog: Catalog::default(),

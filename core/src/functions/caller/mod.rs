@@ -21,7 +21,7 @@ use smalti_discovery::Catalog;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::balance::Balance;
 use smalti_messaging::functions::retries::{AfterLoss, Retries};
-use smalti_messaging::functions::{Call, Described, Key, Offered, Refusal, Repeats};
+use smalti_messaging::functions::{Call, CallRefusal, Described, Key, Offered, Repeats};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub use when::{Condition, When};
 
@@ -60,6 +60,12 @@ pub struct Caller<Q, R, E> {
     not_after: Instant,
     key: Option<Key>,
     types: PhantomData<fn(Q) -> (R, E)>,
+}
+
+impl<Q, R, E> std::fmt::Debug for Caller<Q, R, E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Caller").finish_non_exhaustive()
+    }
 }
 
 /// The part that all clones share.
@@ -231,7 +237,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
 /// Why a call has no reply, whatever the types are.
 enum Why {
     Unavailable,
-    Rejected(Refusal),
+    Rejected(CallRefusal),
     Busy,
     TimedOut,
     Unknown,
@@ -400,25 +406,25 @@ impl Pursuit<'_> {
     }
 
     /// The handler has not begun.
-    async fn refused(&mut self, peer: PeerId, refusal: Refusal) -> Result<(), Why> {
-        if refusal == Refusal::Undescribed && self.core.state().others.insert(peer) {
+    async fn refused(&mut self, peer: PeerId, refusal: CallRefusal) -> Result<(), Why> {
+        if refusal == CallRefusal::SchemaRequired && self.core.state().others.insert(peer) {
             // It has been changed, and the catalog does not know it yet.
             return Ok(());
         }
         if self.first_sent.is_some() {
             // Nobody can tell what became of the attempt before.
             return match refusal {
-                Refusal::Busy => self.rest().await,
+                CallRefusal::Busy => self.rest().await,
                 _ => Err(Why::Unknown),
             };
         }
         self.tried.insert(peer);
         match refusal {
-            Refusal::Busy => {
+            CallRefusal::Busy => {
                 self.may_be_taken = true;
                 self.why = Why::Busy;
             }
-            Refusal::UnknownFunction => {}
+            CallRefusal::UnknownFunction => {}
             // Another handler may have other types, or ask for other tickets.
             refusal if matches!(self.why, Why::Unavailable) => self.why = Why::Rejected(refusal),
             _ => {}

@@ -24,7 +24,7 @@ pub(super) use reader::{Reader, Unread};
 use smalti_base::schema::Schema;
 #[cfg(test)]
 pub(super) use tests::introduced;
-pub(super) use writer::{Unsuitable, Writer};
+pub(super) use writer::{Incompatible, Writer};
 
 /// The most schemas that a group remembers: as many types have its commands had since the oldest entry that anybody needs.
 const SCHEMAS_MAX: usize = 256;

@@ -204,7 +204,11 @@ fn read_as<C: DeserializeOwned>(body: &[u8], schema: &Schema) -> Result<C, Unrea
 
 fn here(path: String, there: &str, here: String) -> Unread {
     let there = there.to_owned();
-    Unread::Here(Box::new(Difference { path, there, here }))
+    Unread::Here(Box::new(Difference {
+        path,
+        remote: there,
+        local: here,
+    }))
 }
 
 impl Known {

@@ -8,7 +8,7 @@ use smalti_base::{unique_id, wire};
 use smalti_consensus::ApplyContext;
 
 use super::tests::{read_by, set_voter, written};
-use super::{Unsuitable, Writer};
+use super::{Incompatible, Writer};
 use crate::groups::{Serialized, Snapshot as _, StateMachine};
 
 /// A type that travels, before or after a change.
@@ -51,8 +51,8 @@ fn executes<W: Item, R: Item>(value: &W) -> bool {
     set_voter(&own, &theirs);
     match written(&own, value) {
         Ok(written) => read_by::<Machine<R>>(&written),
-        Err(Unsuitable::For(..)) => false,
-        Err(Unsuitable::Unencodable(error)) => panic!("{error}"),
+        Err(Incompatible::For(..)) => false,
+        Err(Incompatible::Unencodable(error)) => panic!("{error}"),
     }
 }
 

@@ -10,7 +10,7 @@ use smalti_consensus::{
     ApplyContext, CommandsBuilder, FrozenState as _, Index, StateMachine as _, Term,
 };
 
-use super::{Label, Reader, Unsuitable, Writer};
+use super::{Incompatible, Label, Reader, Writer};
 use crate::groups::bytewise::Answer;
 use crate::groups::erased::Erased;
 use crate::groups::{Serialized, StateMachine, Stopped};
@@ -130,7 +130,7 @@ fn apply(machine: &mut Erased, command: &[u8]) -> Answer<u64> {
 pub(super) fn written<C: Serialize + serde::de::DeserializeOwned + 'static>(
     writer: &Writer,
     command: &C,
-) -> Result<Bytes, Unsuitable> {
+) -> Result<Bytes, Incompatible> {
     let mut batch = CommandsBuilder::default();
     writer.write(command, &mut batch)?;
     let written = batch.take();
@@ -150,8 +150,8 @@ fn write_for<C: Serialize + serde::de::DeserializeOwned + 'static>(
     command: &C,
 ) -> Result<Bytes, String> {
     written(writer, command).map_err(|error| match error {
-        Unsuitable::Unencodable(error) => error.to_string(),
-        Unsuitable::For(_, difference) => difference.to_string(),
+        Incompatible::Unencodable(error) => error.to_string(),
+        Incompatible::For(_, difference) => difference.to_string(),
     })
 }
 
@@ -351,7 +351,7 @@ fn a_member_whose_type_refuses_what_others_apply_stops() {
     assert!(loose.failed().is_none());
     let stopped = strict.failed();
     assert!(
-        matches!(stopped, Some(Stopped::Unreadable(_))),
+        matches!(stopped, Some(Stopped::IncompatibleSchema(_))),
         "{stopped:?}"
     );
 }
@@ -411,7 +411,7 @@ fn a_member_that_cannot_read_a_committed_command_stops_and_others_go_on() {
     let mut new = Erased::new(new::Machine::default());
     let command = write(&new, &new::Op::AddMany(vec![1, 2])).unwrap();
     apply(&mut old, &command);
-    let Some(Stopped::Unreadable(difference)) = old.failed() else {
+    let Some(Stopped::IncompatibleSchema(difference)) = old.failed() else {
         panic!("{:?}", old.failed());
     };
     let says = "`Op::AddMany`: a variant there, unknown here";

@@ -94,7 +94,7 @@ impl Other {
 
 /// A command was not written.
 #[derive(Debug)]
-pub(in crate::groups) enum Unsuitable {
+pub(in crate::groups) enum Incompatible {
     /// It has no encoding.
     Unencodable(EncodeError),
     /// This voter could not read all of it.
@@ -192,7 +192,7 @@ impl Writer {
         schema: &Schema,
         values: &(impl Iterator<Item = &'a [u8]> + Clone),
         present: &(impl Iterator<Item = &'a Schema> + Clone),
-    ) -> Result<(), Unsuitable> {
+    ) -> Result<(), Incompatible> {
         if self.is_plain.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -205,14 +205,14 @@ impl Writer {
             && schema.to_bytes().is_none()
         {
             let difference = unlike(schema, "value", "a type that can be described");
-            return Err(Unsuitable::For(*peer, Box::new(difference)));
+            return Err(Incompatible::For(*peer, Box::new(difference)));
         }
         for (peer, theirs) in all {
-            let refused = |difference| Unsuitable::For(peer, Box::new(difference));
+            let refused = |difference| Incompatible::For(peer, Box::new(difference));
             for value in values.clone() {
                 // Each member keeps the value as it was written, so that nothing of it is lost.
                 recast(value, schema, theirs).map_err(|error| match error {
-                    ReadError::Differs(difference) => refused(difference.turned()),
+                    ReadError::Differs(difference) => refused(difference.reversed()),
                     error => refused(unlike(schema, "value", &error.to_string())),
                 })?;
             }
@@ -235,13 +235,13 @@ impl Writer {
     /// Adds a command to a batch as it is to be in the log, and gives its length there. One that is too long is not added.
     ///
     /// # Errors
-    /// [`Unsuitable`]. Nothing is added.
+    /// [`Incompatible`]. Nothing is added.
     #[inline]
     pub(in crate::groups) fn write<C: Serialize + DeserializeOwned + 'static>(
         &self,
         command: &C,
         to: &mut CommandsBuilder,
-    ) -> Result<usize, Unsuitable> {
+    ) -> Result<usize, Incompatible> {
         if to.label() == Label::FOLLOWS.0
             && let Some(own) = self.commands()
         {
@@ -252,7 +252,7 @@ impl Writer {
             true => schema::encode_into(command, out),
             false => schema::encode_readable(command, out),
         });
-        written.map_err(Unsuitable::Unencodable)
+        written.map_err(Incompatible::Unencodable)
     }
 
     #[inline(never)]
@@ -261,15 +261,15 @@ impl Writer {
         own: &Own,
         command: &C,
         out: &mut BytesMut,
-    ) -> Result<(), Unsuitable> {
+    ) -> Result<(), Incompatible> {
         let mut encoded = BytesMut::new();
-        schema::encode_readable(command, &mut encoded).map_err(Unsuitable::Unencodable)?;
+        schema::encode_readable(command, &mut encoded).map_err(Incompatible::Unencodable)?;
         let state = self.lock();
         let mut agreed = None;
         for other in &state.others {
             let written = suits::<C>(&encoded, own.info.schema, &other.shared);
-            let written =
-                written.map_err(|difference| Unsuitable::For(other.peer, Box::new(difference)))?;
+            let written = written
+                .map_err(|difference| Incompatible::For(other.peer, Box::new(difference)))?;
             if other.is_whole {
                 agreed.get_or_insert((&other.shared, written));
             }
@@ -285,7 +285,7 @@ impl Writer {
             out.put_slice(&Label::FOLLOWS.to_bytes());
             out.put_slice(&label.to_bytes());
             let schema = Bytes::from(schema.to_bytes().unwrap_or_default());
-            wire::encode_into(&schema, out).map_err(Unsuitable::Unencodable)?;
+            wire::encode_into(&schema, out).map_err(Incompatible::Unencodable)?;
         }
         out.put_slice(command);
         Ok(())
@@ -296,8 +296,8 @@ impl Writer {
 fn unlike(own: &Schema, what: &str, there: &str) -> Difference {
     Difference {
         path: own.name().unwrap_or(what).to_owned(),
-        there: there.to_owned(),
-        here: "this one".to_owned(),
+        remote: there.to_owned(),
+        local: "this one".to_owned(),
     }
 }
 
@@ -313,7 +313,7 @@ fn suits<C: Serialize + DeserializeOwned + 'static>(
     let other = || unlike(own, "command", "another command");
     let recast = recast(encoded, own, theirs).map_err(|error| match error {
         // It tells of what goes there.
-        ReadError::Differs(difference) => difference.turned(),
+        ReadError::Differs(difference) => difference.reversed(),
         _ => other(),
     })?;
     let again: C = decode_as(&recast, theirs).map_err(|error| match error {

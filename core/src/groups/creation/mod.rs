@@ -33,7 +33,7 @@ pub(crate) use self::links::Registrations;
 use super::inbox;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
-use crate::runtime::{Disk, Nearby};
+use crate::runtime::{Disk, LocalDiscovery};
 use crate::task::Tasks;
 use crate::task::driver::drive;
 use crate::tickets::Gate;
@@ -56,7 +56,7 @@ pub(crate) struct Setup {
     pub(crate) is_loopback: bool,
     pub(crate) listener: Listener<Registrations>,
     /// The search for nodes with mDNS or the DHT.
-    pub(crate) nearby: Option<Box<dyn Nearby>>,
+    pub(crate) nearby: Option<Box<dyn LocalDiscovery>>,
     pub(crate) disk: Option<Arc<dyn Disk>>,
     pub(crate) stored: Stored,
 }

@@ -15,7 +15,7 @@ use smalti_discovery::{Catalog, LocalChange, PeerEntry};
 
 use super::Creation;
 use crate::discovery::Discovery;
-use crate::runtime::Nearby;
+use crate::runtime::LocalDiscovery;
 use crate::task::Tasks;
 
 /// The catalog extension that marks a node without a list.
@@ -27,7 +27,7 @@ const CANDIDATES_MAX: usize = 32;
 pub(super) fn start(
     tasks: &Tasks,
     discovery: &Discovery,
-    nearby: Option<Box<dyn Nearby>>,
+    nearby: Option<Box<dyn LocalDiscovery>>,
     is_unlisted: bool,
     creation: Creation,
 ) {
@@ -36,7 +36,7 @@ pub(super) fn start(
     }
     let search = nearby
         .as_ref()
-        .map_or(Duration::ZERO, |it| 2 * it.sees_within());
+        .map_or(Duration::ZERO, |it| 2 * it.discovery_delay());
     if let Some(mut nearby) = nearby {
         let discovery = discovery.clone();
         tasks.spawn("search for nodes", async move {

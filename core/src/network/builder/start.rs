@@ -17,7 +17,7 @@ use crate::groups::{BondLinks, Registrations, SkippedEntries};
 use crate::network::handle::{Error, Parts};
 use crate::relays::Relaying;
 use crate::runtime::{
-    Both, DirectoryKeys, Disk, Endpoint, EndpointConfig, Nearby, Presence, Runtime,
+    Both, DhtKeys, Disk, Endpoint, EndpointConfig, LocalDiscovery, Presence, Runtime,
 };
 use crate::store::Store;
 use crate::task::Tasks;
@@ -264,7 +264,7 @@ impl NetworkBuilder {
         protocols: &Protocols,
         config: &Config,
         secrets: &[NetworkSecret],
-    ) -> Result<(Arc<dyn Endpoint>, Option<Box<dyn Nearby>>), Error> {
+    ) -> Result<(Arc<dyn Endpoint>, Option<Box<dyn LocalDiscovery>>), Error> {
         let endpoint = runtime
             .bind(EndpointConfig {
                 secret_key: secret_key.clone(),
@@ -294,11 +294,11 @@ fn search(
     runtime: &dyn Runtime,
     presence: &Presence,
     is_nearby: bool,
-    keys: Vec<DirectoryKeys>,
-) -> Result<Option<Box<dyn Nearby>>, Error> {
-    let mut all: Option<Box<dyn Nearby>> = None;
+    keys: Vec<DhtKeys>,
+) -> Result<Option<Box<dyn LocalDiscovery>>, Error> {
+    let mut all: Option<Box<dyn LocalDiscovery>> = None;
     if is_nearby {
-        match runtime.search_nearby(presence.clone()) {
+        match runtime.search_mdns(presence.clone()) {
             Ok(nearby) => all = Some(nearby),
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
             Err(error) => {
@@ -307,8 +307,8 @@ fn search(
         }
     }
     for keys in keys {
-        let directory = runtime.search_directory(presence.clone(), keys);
-        let directory = directory.map_err(|error| Error::Directory(error.to_string()))?;
+        let directory = runtime.search_dht(presence.clone(), keys);
+        let directory = directory.map_err(|error| Error::Dht(error.to_string()))?;
         all = Some(match all {
             Some(others) => Box::new(Both(others, directory)),
             None => directory,
@@ -318,7 +318,7 @@ fn search(
 }
 
 /// Derives the DHT keys of the network, one pair for each secret that is valid during a rotation.
-fn directory_keys(network: NetworkId, secrets: &[NetworkSecret]) -> Vec<DirectoryKeys> {
+fn directory_keys(network: NetworkId, secrets: &[NetworkSecret]) -> Vec<DhtKeys> {
     let known = secrets
         .iter()
         .map(|secret| secret.derive("smalti 1 directory"));
@@ -326,7 +326,7 @@ fn directory_keys(network: NetworkId, secrets: &[NetworkSecret]) -> Vec<Director
     let keys = known.chain(open).map(|known| {
         let parts = [network.as_bytes(), &known[..]];
         let key = |purpose| *Digest::of(purpose, &parts).as_bytes();
-        DirectoryKeys {
+        DhtKeys {
             signing: key("directory signing key 1"),
             sealing: key("directory sealing key 1"),
         }

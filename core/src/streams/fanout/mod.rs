@@ -36,7 +36,7 @@ use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use tokio::sync::Notify;
 
 pub(super) use self::send_queue::PushError;
-use self::send_queue::{Cursor, SendQueue, Unsuitable};
+use self::send_queue::{Cursor, Incompatible, SendQueue};
 use self::undelivered::Undelivered;
 use super::capacity::{BYTES_MAX, Capacity, FEW};
 
@@ -101,7 +101,7 @@ struct State {
     undelivered: Option<Undelivered>,
     online: bool,
     /// Somebody who is there, where nobody can read.
-    unsuitable: Option<Unsuitable>,
+    unsuitable: Option<Incompatible>,
     closed: bool,
     full_told: bool,
 }
@@ -394,7 +394,7 @@ impl Fanout {
 
     /// Sets whether messages are taken in although there may be nobody to send them to; and who is there, where nobody is who
     /// can read them.
-    pub(super) fn set_online(&self, online: bool, unsuitable: Option<Unsuitable>) {
+    pub(super) fn set_online(&self, online: bool, unsuitable: Option<Incompatible>) {
         let mut state = self.lock();
         if state.online == online && state.unsuitable == unsuitable {
             return;

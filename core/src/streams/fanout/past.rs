@@ -12,7 +12,7 @@ use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::{Beginning, Criteria};
 
 use super::{Fanout, Reader, State, Taken};
-use crate::meters::Kept;
+use crate::meters::Retained;
 
 /// Names those behind the queue among the idle writers.
 const fn idle_id(who: Follower) -> SubscriptionId {
@@ -100,8 +100,8 @@ impl Fanout {
     }
 
     /// What is in memory of what was sent; `None` where nothing is kept.
-    pub(in super::super) fn kept(&self) -> Option<Kept> {
-        self.lock().all.kept.as_ref().map(|kept| Kept {
+    pub(in super::super) fn kept(&self) -> Option<Retained> {
+        self.lock().all.kept.as_ref().map(|kept| Retained {
             messages: kept.messages(),
             bytes: kept.bytes(),
         })

@@ -28,7 +28,7 @@ pub(in super::super) enum PushError {
     /// The producer is offline.
     Offline,
     /// The producer is offline, and this consumer has an incompatible type.
-    Unreadable(Unsuitable),
+    Unreadable(Incompatible),
     /// The queue is full.
     Full,
     /// The producer has ended.
@@ -44,7 +44,7 @@ impl From<DatumTooLarge> for PushError {
 }
 
 /// A consumer with an incompatible type, and the difference between the types.
-pub(in super::super) type Unsuitable = (PeerId, Arc<Difference>);
+pub(in super::super) type Incompatible = (PeerId, Arc<Difference>);
 
 /// The position of a subscription in its send queue.
 pub(super) struct Cursor {

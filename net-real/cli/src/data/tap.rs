@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use smalti::streams::{Consumer, ConsumerEvent, Json, Refusal, Start};
+use smalti::streams::{Consumer, ConsumerEvent, Json, Start, SubscriptionRefusal};
 use smalti::{PeerId, StreamId};
 
 use super::{Line, TapArguments, finish};
@@ -108,7 +108,7 @@ fn quoted(peer: PeerId) -> String {
 fn check_admitted(
     observer: &Observer,
     stream: StreamId,
-    refusals: &mut BTreeMap<PeerId, Refusal>,
+    refusals: &mut BTreeMap<PeerId, SubscriptionRefusal>,
 ) -> Result<(), Failure> {
     let catalog = observer.network().discovery().catalog();
     refusals.retain(|peer, _| catalog.get(peer).is_some());
@@ -116,7 +116,11 @@ fn check_admitted(
         .peers()
         .filter(|it| it.streams().contains_key(&stream));
     let producers = Vec::from_iter(producers.map(|it| refusals.get(it.id())));
-    if !producers.is_empty() && producers.iter().all(|it| *it == Some(&Refusal::Rejected)) {
+    if !producers.is_empty()
+        && producers
+            .iter()
+            .all(|it| *it == Some(&SubscriptionRefusal::Rejected))
+    {
         return Err(Failure::Impossible(
             "every producer has rejected this node; if the stream requires a ticket, pass a valid \
              one with --ticket-file, and the key of its holder with --operator-key-file"

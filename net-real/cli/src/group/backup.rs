@@ -145,7 +145,9 @@ pub(super) async fn put_back(observer: &mut Observer, wishes: Wishes<'_>) -> Res
 
 /// The effect of a restore, in words for the operator.
 fn effect(name: &str, backup: &Backup, now: WallTime) -> String {
-    let age = now.as_micros().saturating_sub(backup.taken().as_micros());
+    let age = now
+        .as_micros()
+        .saturating_sub(backup.created_at().as_micros());
     let age = Duration::from_micros(age);
     let (of, age) = (backup.name(), human_duration(age));
     format!(

@@ -8,9 +8,9 @@ use smalti::collections::CollectionKind;
 use smalti::discovery::Catalog;
 use smalti::functions::FunctionReport;
 use smalti::groups::{Conflict, GroupReport, Role, Unavailable};
-use smalti::network::{Inspection, WayTo};
+use smalti::network::{Inspection, PeerPath};
 use smalti::primitives::{Duration, WallTime};
-use smalti::streams::{HistoryReport, StreamReport, UnreadReport};
+use smalti::streams::{HistoryReport, IncompatibleConsumer, StreamReport};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
 use smalti_base::text;
 
@@ -238,7 +238,7 @@ impl Report {
             id: *entry.id(),
             name: entry.name().map(str::to_owned),
             addresses: entry.addresses().to_vec(),
-            relayed: network.way_to(*entry.id()) == Some(WayTo::Relayed),
+            relayed: network.path_to(*entry.id()) == Some(PeerPath::Relayed),
             tags: entry.tags().iter().map(|tag| names.tag(tag)).collect(),
             streams: (entry.streams().keys())
                 .map(|stream| names.stream(stream))
@@ -431,8 +431,11 @@ fn streams(answers: &Answers<'_>, names: &Names) -> Vec<Stream> {
             of_stream.map(count).sum()
         };
         let unread = answers.second.iter().flat_map(|(producer, answer)| {
-            let unread = answer.unread.iter().filter(|it| it.stream == id);
-            unread.map(|it: &UnreadReport| Unread {
+            let unread = answer
+                .incompatible_consumers
+                .iter()
+                .filter(|it| it.stream == id);
+            unread.map(|it: &IncompatibleConsumer| Unread {
                 producer: *producer,
                 consumer: it.consumer,
                 difference: it.difference.to_string(),

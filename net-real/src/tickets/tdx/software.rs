@@ -124,7 +124,7 @@ impl SoftwarePlatform {
     ///
     /// # Errors
     /// Where the file cannot be read or written, or is another one.
-    pub fn kept_in(file: impl AsRef<Path>, measurements: Measurements) -> io::Result<Self> {
+    pub fn stored_in(file: impl AsRef<Path>, measurements: Measurements) -> io::Result<Self> {
         match fs::read(&file) {
             Ok(bytes) => {
                 let keys: [Vec<u8>; 5] = wire::decode(&bytes).map_err(other)?;

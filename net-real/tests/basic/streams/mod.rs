@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
 use smalti::streams::{
-    ConsumerEvent, ProducerError, Raw, Refusal, Stopped, TryRecvError, TrySendError,
+    ConsumerEvent, ProducerError, Raw, Stopped, SubscriptionRefusal, TryRecvError, TrySendError,
 };
 use smalti::*;
 
@@ -185,7 +185,10 @@ async fn predicates_decide_on_both_sides_and_follow_the_entries() {
             }
         }
     };
-    assert_eq!(soon("refusal", refused).await, Refusal::Rejected);
+    assert_eq!(
+        soon("refusal", refused).await,
+        SubscriptionRefusal::Rejected
+    );
     b.discovery().add_tags(red).unwrap();
     let tagged = producer.when().subscribed().with_tags(red);
     soon("subscription", tagged).await.unwrap();
@@ -252,7 +255,7 @@ async fn types_and_names_that_do_not_go_together_are_errors() {
     let event = soon("refusal", events.recv()).await.unwrap().unwrap();
     let ConsumerEvent::Refused {
         peer,
-        refusal: Refusal::Unreadable(difference),
+        refusal: SubscriptionRefusal::IncompatibleSchema(difference),
     } = event
     else {
         panic!("{event:?}")

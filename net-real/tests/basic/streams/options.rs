@@ -6,7 +6,7 @@ use futures_util::SinkExt;
 use smalti::discovery::{PeerEntry, StreamInfo};
 use smalti::streams::{
     Backoff, ConsumerError, ConsumerEvent, Criteria, Events, ProducerError, ProducerEvent, Raw,
-    Refusal, SubscriptionState, TryRecvError, TrySendError,
+    SubscriptionRefusal, SubscriptionState, TryRecvError, TrySendError,
 };
 use smalti::*;
 
@@ -29,7 +29,7 @@ async fn event<E: Clone + Send + 'static, T>(
     .await
 }
 
-async fn refusal(events: &mut Events<ConsumerEvent>) -> Refusal {
+async fn refusal(events: &mut Events<ConsumerEvent>) -> SubscriptionRefusal {
     event(events, |event| match event {
         ConsumerEvent::Refused { refusal, .. } => Some(refusal),
         _ => None,
@@ -62,7 +62,7 @@ async fn a_place_that_becomes_free_is_given_to_who_waits_and_who_may_not_wait_as
     .await;
     let third = consumer();
     let full = refusal(&mut third.events()).await;
-    assert_eq!(full, Refusal::NoCapacity { max: 1 });
+    assert_eq!(full, SubscriptionRefusal::NoCapacity { max: 1 });
     assert_eq!(full.code(), network::CloseCode::STREAM_NO_CAPACITY);
     drop(first);
     soon("second", second.when().subscribed()).await.unwrap();
@@ -181,7 +181,7 @@ async fn criteria_choose_at_the_producer_and_what_they_pass_over_is_not_missing(
         .collect();
     sent.sort_unstable();
     assert_eq!(sent, [13, 50]);
-    let too_long = Criteria::field(&"x".repeat(4_096)).is_there();
+    let too_long = Criteria::field(&"x".repeat(4_096)).exists();
     let refused = b
         .streams()
         .consumer::<Trade>()
@@ -319,11 +319,14 @@ async fn who_is_asked_for_what_it_does_not_have_says_so() {
     };
     let (_ghosts, mut events) = consumer("ghost");
     let unknown = refusal(&mut events).await;
-    assert_eq!(unknown, Refusal::UnknownStream);
+    assert_eq!(unknown, SubscriptionRefusal::UnknownStream);
     assert_eq!(unknown.code(), network::CloseCode::STREAM_NOT_FOUND);
     let (_trades, mut events) = consumer("trades");
     let differs = refusal(&mut events).await;
-    assert!(matches!(differs, Refusal::Unreadable(_)), "{differs}");
+    assert!(
+        matches!(differs, SubscriptionRefusal::IncompatibleSchema(_)),
+        "{differs}"
+    );
     assert_eq!(differs.code(), network::CloseCode::STREAM_SCHEMA_DIFFERS);
     let text = differs.to_string();
     assert!(text.ends_with("`Trade`: Trade there, u64 here"), "{text}");

@@ -400,7 +400,7 @@ fn what_rots_is_noticed_and_a_read_that_fails_is_told() {
                 control.fail_read("a");
                 control.sleep(Duration::from_secs(1)).await;
                 control.crash("a");
-                control.rot("a", 1_000);
+                control.corrupt("a", 1_000);
                 control.restart("a");
             })
     });

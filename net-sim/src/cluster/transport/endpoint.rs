@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_base::wire::{Alpn, CloseCode};
-use smalti_core::runtime::{BoxFuture, Connection, DialError, Endpoint, Ways};
+use smalti_core::runtime::{BoxFuture, Connection, DialError, Endpoint, RelayPaths};
 use tokio::sync::oneshot;
 
 use super::connection::{Held, SimConnection};
@@ -87,7 +87,7 @@ impl Endpoint for SimEndpoint {
     }
 
     /// Where no host is behind a router nobody needs a relay, and none is looked for.
-    fn ways(&self) -> Option<Arc<dyn Ways>> {
+    fn relay_paths(&self) -> Option<Arc<dyn RelayPaths>> {
         let has_routers = !self.0.run.lock().routers.is_empty();
         has_routers.then(|| Arc::new(SimWays(self.0.clone())) as _)
     }

@@ -7,8 +7,10 @@ use bytes::Bytes;
 use rand::Rng as _;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::time::Instant;
-use smalti_core::runtime::Ways;
-use smalti_discovery::paths::{HEADER_LEN, Incoming, Outgoing, Route, Table, Way, is_made_up};
+use smalti_core::runtime::RelayPaths;
+use smalti_discovery::paths::{
+    HEADER_LEN, Incoming, Outgoing, RelayedPath, Route, Table, is_made_up,
+};
 
 use super::{Shared, State};
 use crate::link::Transmit;
@@ -84,8 +86,8 @@ fn transmit((to, packet, len): Outgoing) -> Transmit {
 /// The ways of an endpoint, for its node.
 pub(super) struct SimWays(pub(super) Arc<Shared>);
 
-impl Ways for SimWays {
-    fn open(&self, way: Way) -> SocketAddr {
+impl RelayPaths for SimWays {
+    fn open(&self, way: RelayedPath) -> SocketAddr {
         let now = self.0.now();
         let address = self.0.lock().ways.table.open(now, way);
         self.0.lock().wake_driver();
@@ -99,8 +101,8 @@ impl Ways for SimWays {
         has_room
     }
 
-    fn straight(&self, address: SocketAddr) -> Option<SocketAddr> {
-        self.0.lock().ways.table.straight(&address)
+    fn direct_address(&self, address: SocketAddr) -> Option<SocketAddr> {
+        self.0.lock().ways.table.direct_address(&address)
     }
 
     fn moved(&self, from: SocketAddr, to: SocketAddr) {

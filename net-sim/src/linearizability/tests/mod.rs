@@ -65,7 +65,7 @@ fn registers(lines: &[&str]) -> Registers {
     history
 }
 
-fn check(lines: &[&str]) -> Verdict<Register<u32>> {
+fn check(lines: &[&str]) -> CheckResult<Register<u32>> {
     Checker::new(Register::new(0)).check(&registers(lines))
 }
 
@@ -77,7 +77,7 @@ fn good(lines: &[&str]) {
 /// Checks that `lines` are not linearizable, and that those at `conflict` are why.
 #[track_caller]
 fn bad(lines: &[&str], conflict: &[usize]) {
-    let Verdict::NotLinearizable(example) = check(lines) else {
+    let CheckResult::NotLinearizable(example) = check(lines) else {
         panic!("no violation in {lines:?}");
     };
     assert!(example.is_smallest);
@@ -161,7 +161,7 @@ fn a_stale_read_is_found_however_much_lies_around_it() {
     let lines: Vec<_> = lines.iter().map(String::as_str).collect();
     let (write, read) = (0, lines.len() - 1);
     // Any one of the many reads shows that 5 is gone; which one is not promised.
-    let Verdict::NotLinearizable(example) = check(&lines) else {
+    let CheckResult::NotLinearizable(example) = check(&lines) else {
         panic!("the read is stale");
     };
     assert!(example.is_smallest);
@@ -260,7 +260,7 @@ fn the_verdict_of_one_key_is_not_that_of_another() {
         history.returned(id, RegisterOutput::Value(seen), at(3));
     }
     let checker = Checker::new(Keyed::new(Register::new(0)));
-    let Verdict::NotLinearizable(example) = checker.check(&history) else {
+    let CheckResult::NotLinearizable(example) = checker.check(&history) else {
         panic!("b is wrong");
     };
     assert_eq!((example.key, example.others), ("b", 0));
@@ -315,7 +315,7 @@ fn what_exceeds_the_budget_is_undecided() {
     let id = history.call(ClientId(99), CounterOp::Get, SimTime::ZERO);
     history.returned(id, Some(20_001), SimTime::from_nanos(9));
     let verdict = Checker::new(Counter).steps_max(10_000).check(&history);
-    let Verdict::Undecided {
+    let CheckResult::Undecided {
         operations, steps, ..
     } = verdict
     else {
@@ -335,11 +335,11 @@ fn a_violation_counts_more_than_what_is_undecided() {
         history.returned(id, RegisterOutput::Value(key), SimTime::ZERO);
     }
     let checker = Checker::new(Keyed::new(Register::new(0)));
-    let Verdict::NotLinearizable(example) = checker.clone().steps_max(1).check(&history) else {
+    let CheckResult::NotLinearizable(example) = checker.clone().steps_max(1).check(&history) else {
         panic!("one step is enough to see that 1 was not there");
     };
     assert_eq!(example.key, 1);
-    let Verdict::Undecided { key, .. } = checker.steps_max(0).check(&history) else {
+    let CheckResult::Undecided { key, .. } = checker.steps_max(0).check(&history) else {
         panic!("without a step nothing is decided");
     };
     assert_eq!(key, 0);
@@ -360,7 +360,7 @@ fn many_equal_unknown_operations_are_as_easy_as_few() {
     checker.check(&build(400)).assert_linearizable();
     assert!(matches!(
         checker.check(&build(501)),
-        Verdict::NotLinearizable(_)
+        CheckResult::NotLinearizable(_)
     ));
 }
 
@@ -384,7 +384,7 @@ fn many_different_unknown_writes_do_not_multiply_the_work() {
         .check(&registers(&lines[..lines.len() - 1]))
         .assert_linearizable();
     let verdict = checker.check(&registers(&lines));
-    let Verdict::NotLinearizable(example) = verdict else {
+    let CheckResult::NotLinearizable(example) = verdict else {
         panic!("1000 was read at first and overwritten since: {verdict}");
     };
     assert!(

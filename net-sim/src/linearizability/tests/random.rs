@@ -127,7 +127,7 @@ fn agree<M: Model>(model: &M, checker: &Checker<M>, history: &HistoryOf<M>) -> b
     let verdict = checker.check(history);
     let expected = has_order(&returned);
     assert_eq!(verdict.is_linearizable(), expected, "{verdict}");
-    let Verdict::NotLinearizable(example) = verdict else {
+    let CheckResult::NotLinearizable(example) = verdict else {
         assert!(expected, "nothing so small exceeds the budget");
         return true;
     };

@@ -50,10 +50,10 @@ const ALL: &[Change] = changes! {
         heartbeat_jitter = millis(50),
         max_missed_heartbeats = 7,
         handshake_timeout = millis(3_000),
-        gather = millis(20),
+        batch_delay = millis(20),
         second_dial_delay = millis(100),
         redial = backoff(200, 3_000),
-        offer_again = backoff(500, 20_000),
+        offer_backoff = backoff(500, 20_000),
     }
     discovery {
         tags = vec![Tag::from("changed")],

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Parser;
 use mainline::Testnet;
 use smalti::discovery::BootstrapPeer;
-use smalti::network::WayTo;
+use smalti::network::PeerPath;
 use smalti::{Network, standalone};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     network.inspect(other).await?;
     println!("connected after {} ms", met.elapsed().as_millis());
     let straight = async {
-        while !matches!(network.way_to(other), Some(WayTo::At(_))) {
+        while !matches!(network.path_to(other), Some(PeerPath::Direct(_))) {
             // A connection on which nothing is said needs no way.
             let _ = timeout(Duration::from_millis(100), network.inspect(other)).await;
             sleep(Duration::from_millis(2)).await;

@@ -109,7 +109,7 @@ impl Scenario for StreamsChaos {
         HOSTS
     }
 
-    fn rare_states(&self) -> &'static [&'static str] {
+    fn coverage_points(&self) -> &'static [&'static str] {
         board::RARE_STATES
     }
 
@@ -124,7 +124,7 @@ impl Scenario for StreamsChaos {
             format!("{setup:?}"),
         ];
         // Packets that overtake each other are lost ones to QUIC's recovery. It sends less then than these applications need.
-        let clears_links = options.full_depth;
+        let clears_links = options.full_stack;
         let findings = Findings::default();
         let board = Board::new(setup.clone(), findings.clone());
         let short_lived = ShortLived::new(&setup, &streams, findings.clone());

@@ -5,7 +5,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::schema::shape::{Body, Name, Primitive, Shape, Type};
-use crate::schema::{Copier, Fit, Schema, common, decode_as, difference, fit, lost, recast};
+use crate::schema::{
+    Compatibility, Copier, Schema, common, decode_as, difference, fit, lost, recast,
+};
 use crate::text;
 use crate::wire::{self, DecodeError, Values};
 
@@ -242,7 +244,7 @@ fn cycles_of_different_lengths_are_compared_on_a_small_stack() {
             parse(&named("T", bodies)).unwrap()
         });
         assert_eq!(common(&one, &[], &other).digest(), one.digest());
-        assert_eq!(difference(&one, &other, "value").here, "another type");
+        assert_eq!(difference(&one, &other, "value").local, "another type");
     });
 }
 
@@ -280,7 +282,7 @@ fn names_in_errors_are_escaped() {
     let received = wire::encode(&("a\nb", "a\nb", "a\nb")).unwrap();
     for text in [
         fit::<Tree>(&schema).differences[0].to_string(),
-        Fit::none(&schema).differences[0].to_string(),
+        Compatibility::none(&schema).differences[0].to_string(),
         decode_as::<Tree>(&[], &schema).unwrap_err().to_string(),
         difference(&schema, &schema, "value").to_string(),
         difference(&schema, Schema::of::<Tree>(), "value").to_string(),

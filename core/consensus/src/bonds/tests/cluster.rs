@@ -285,8 +285,8 @@ fn nodes_with_different_keys_never_bond_and_stop_trying() {
         events.filter(|had| **had == event).count()
     };
     for (index, peer) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
-        let times =
-            refused(index, peer, Refusal::NotProved) + refused(index, peer, Refusal::Distrusted);
+        let times = refused(index, peer, BondRefusal::NotProved)
+            + refused(index, peer, BondRefusal::ProofRejected);
         assert!((1..=2).contains(&times), "{index} of {peer}: {times}");
         assert!(!world.is_bonded(index, 1, peer));
     }
@@ -370,7 +370,7 @@ fn the_view_follows_a_bond_from_first_to_last() {
     assert!(matches!(state(&world), Some(BondState::Bonded { .. })));
     world.leave(1, 1);
     world.run(SECOND / 50);
-    assert!(matches!(state(&world), Some(BondState::Apart(None))));
+    assert!(matches!(state(&world), Some(BondState::Refused(None))));
     world.leave(0, 1);
     assert_eq!(state(&world), None);
 }

@@ -286,7 +286,7 @@ fn proofs_that_are_not_this_link_s_are_refused() {
         let mut case = Case::linked();
         case.say(std::slice::from_ref(&offer));
         assert_eq!(case.said(), [refuse(1, NOT_PROVED)], "{what}");
-        let why = Refusal::NotProved;
+        let why = BondRefusal::NotProved;
         let refused = Event::Refused {
             group: group(1),
             peer: PEER,
@@ -314,7 +314,7 @@ fn a_bond_is_lost_with_a_wrong_proof() {
     let mut case = Case::bonded();
     case.say(&[offer(1, 3), message(1)]);
     let events = case.events();
-    let (group, peer, why) = (group(1), PEER, Refusal::NotProved);
+    let (group, peer, why) = (group(1), PEER, BondRefusal::NotProved);
     let lost = Event::Unbonded {
         group,
         peer,
@@ -647,7 +647,7 @@ fn a_peer_that_does_not_answer_is_asked_again_later_and_later() {
         case.say(&[Item::Ping(number)]);
     }
     assert!((4..14).contains(&offers), "{offers} offers in two minutes");
-    let why = Refusal::NoAnswer;
+    let why = BondRefusal::NoAnswer;
     let refused = Event::Refused {
         group: group(1),
         peer: PEER,

@@ -22,7 +22,7 @@ fn members_bond_once_both_take_the_other_s_ticket() {
             |event: &Event| matches!(event, Event::Refused { why, .. } if *why == expected);
         events.iter().any(is_expected)
     };
-    assert!(refused(&world, 1, Refusal::TicketRejected));
+    assert!(refused(&world, 1, BondRefusal::TicketRejected));
     // With a new ticket it is let in soon, however long it has been turned away.
     world.run(SECOND * 200);
     world.admit(0, 1, true);
@@ -32,7 +32,7 @@ fn members_bond_once_both_take_the_other_s_ticket() {
     world.admit(1, 0, false);
     world.run(SECOND / 4);
     assert!(!world.is_bonded(0, BY_TICKET, 1) && !world.is_bonded(1, BY_TICKET, 0));
-    assert!(refused(&world, 1, Refusal::NoTicket));
+    assert!(refused(&world, 1, BondRefusal::NoTicket));
 }
 
 /// Two nodes with a link, of which node 1 is in the group that asks for tickets. An offer times out after half a second.

@@ -258,8 +258,8 @@ impl World {
         self.schedule(self.now + self.latency * 3, named);
     }
 
-    pub(super) fn set_cut(&mut self, a: usize, b: usize, is_cut: bool) {
-        if is_cut {
+    pub(super) fn set_cut(&mut self, a: usize, b: usize, is_partitioned: bool) {
+        if is_partitioned {
             self.cut.insert(pair(a, b));
             self.break_wires(|ends| ends.contains(&a) && ends.contains(&b));
         } else {
@@ -517,8 +517,9 @@ impl World {
         if !self.nodes[from].as_ref().is_some_and(is_same) {
             return;
         }
-        let is_cut = self.cut.contains(&pair(from, to)) || self.stalled.contains(&pair(from, to));
-        if is_cut || self.nodes[to].is_none() {
+        let is_partitioned =
+            self.cut.contains(&pair(from, to)) || self.stalled.contains(&pair(from, to));
+        if is_partitioned || self.nodes[to].is_none() {
             self.input(from, Input::DialFailed(self.ids[to]));
             return;
         }

@@ -96,7 +96,7 @@ struct Told {
     said: Vec<Item>,
     /// There is a bond now, with a peer that may write or not.
     bonded: Option<bool>,
-    refused: Option<Refusal>,
+    refused: Option<BondRefusal>,
     closed: Option<CloseCode>,
 }
 
@@ -136,7 +136,7 @@ fn a_bond_tells_whether_the_peer_may_write() {
     let told = Case::new(WriteAccess::Open).say(&[offer(None)]);
     assert_eq!(told.bonded, Some(true));
     let told = Case::new(WriteAccess::Open).say(&[offer(good())]);
-    assert_eq!(told.refused, Some(Refusal::WriteNotProved));
+    assert_eq!(told.refused, Some(BondRefusal::WriteNotProved));
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_node_proves_that_it_may_write_on_its_own_side_of_the_link() {
     assert!(guard.verify(Side::Acceptor, group(1), &ENDS, proved.as_ref()));
     // Said back to it, it is worth nothing.
     let told = Case::new(writer()).say(&[offer(proved)]);
-    assert_eq!(told.refused, Some(Refusal::WriteNotProved));
+    assert_eq!(told.refused, Some(BondRefusal::WriteNotProved));
     assert_eq!(own(reader()), None);
     assert_eq!(own(WriteAccess::Open), None);
 }
@@ -177,7 +177,7 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
             let mut case = Case::new(access.clone());
             let told = case.say(&[offer(write)]);
             assert_eq!(told.bonded, None);
-            assert_eq!(told.refused, Some(Refusal::WriteNotProved));
+            assert_eq!(told.refused, Some(BondRefusal::WriteNotProved));
             let (of, code) = (group(1), NOT_PROVED);
             assert_eq!(told.said, [Item::Refuse { group: of, code }]);
             assert_eq!(case.say(&[offer(write)]).closed, Some(NOT_PROVED));

@@ -355,7 +355,10 @@ fn a_creator_whose_attempt_has_expired_is_not_confirmed() {
     cluster.crash(2);
     cluster.partitions.clear();
     cluster.run(200.0);
-    assert_eq!(cluster.nodes[1].waiting, Some(Waiting::Rival([].into())));
+    assert_eq!(
+        cluster.nodes[1].waiting,
+        Some(Waiting::CompetingGeneration([].into()))
+    );
 }
 
 #[test]
@@ -376,7 +379,7 @@ fn a_recovered_generation_waits_for_a_sibling_but_not_for_the_quorum() {
     cluster.run(30.0);
     assert_eq!(
         cluster.nodes[3].waiting,
-        Some(Waiting::Rival([cluster.id(2)].into()))
+        Some(Waiting::CompetingGeneration([cluster.id(2)].into()))
     );
     cluster.crash(0);
     cluster.run(10.0);

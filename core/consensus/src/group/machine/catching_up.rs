@@ -15,7 +15,7 @@ impl<S: StateMachine> GroupMachine<S> {
         leader: Member,
         is_gap: bool,
         commit: Index,
-        kept_from: Index,
+        first_retained: Index,
     ) {
         if !is_gap {
             if let (Some(catch_up), Some(term)) = (
@@ -40,7 +40,7 @@ impl<S: StateMachine> GroupMachine<S> {
             Some(catch_up) if catch_up.has_sources() && !catch_up.is_complete() => {
                 // It may have begun under another leader.
                 catch_up.sources_changed(now, &sources, leader.peer);
-                catch_up.leader_at(now, commit, kept_from);
+                catch_up.leader_at(now, commit, first_retained);
             }
             _ => {
                 let gap = Gap {
@@ -55,7 +55,7 @@ impl<S: StateMachine> GroupMachine<S> {
                     &gap,
                     &sources,
                     leader.peer,
-                    kept_from,
+                    first_retained,
                 );
                 self.catch_up = Some(catch_up);
             }

@@ -125,10 +125,10 @@ impl<S: StateMachine> GroupMachine<S> {
             is_canonical: self.replica.state().is_canonical(),
         };
         // The state is wanted as a whole: none of its entries is asked for.
-        let kept_from = Index(2);
+        let first_retained = Index(2);
         let sources = [(source, gap.target)];
         let config = &self.group.config;
-        let catch_up = CatchUp::new(now, config, &gap, &sources, source.peer, kept_from);
+        let catch_up = CatchUp::new(now, config, &gap, &sources, source.peer, first_retained);
         Following {
             destination,
             catch_up,
@@ -217,7 +217,7 @@ impl<S: StateMachine> GroupMachine<S> {
             },
             into,
             commands,
-            commands_in_all: seal.map_or(commands, |seal| seal.commands.max(commands)),
+            total_commands: seal.map_or(commands, |seal| seal.commands.max(commands)),
             state,
         })));
         self.group.event(Event::Joined(into));

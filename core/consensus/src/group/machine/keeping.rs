@@ -108,7 +108,7 @@ impl<S: StateMachine> GroupMachine<S> {
             let mut stretches = certificate.stretches.iter();
             let stretch = stretches.rposition(|stretch| {
                 let has_start = stretch.after.is_none() || stretch.after == named;
-                has_start && log.kept_from() <= stretch.start().next()
+                has_start && log.first_retained() <= stretch.start().next()
             })?;
             let has_snapshot = certificate.stretches[stretch].after.is_some();
             let snapshot = snapshot.as_ref().filter(|_| has_snapshot);

@@ -128,10 +128,10 @@ impl<S: StateMachine> GroupMachine<S> {
                 raft.on_vote_request(ctx, now, from, (request, is_pre), may_vote);
             }
             Message::Append(append) => {
-                let (commit, kept_from) = (append.commit, append.kept_from);
+                let (commit, first_retained) = (append.commit, append.first_retained);
                 let is_gap = !group.is_held_to_word(&from)
                     && group.raft.on_append(&mut group.ctx, now, from, append);
-                self.appended(now, from, is_gap, commit, kept_from);
+                self.appended(now, from, is_gap, commit, first_retained);
             }
             Message::Vote(vote) => raft.on_vote(ctx, now, from, vote),
             Message::AppendReply(reply) => {
@@ -204,11 +204,11 @@ impl<S: StateMachine> GroupMachine<S> {
             }
             Message::Gone {
                 first,
-                kept_from,
+                first_retained,
                 commit,
             } => {
                 if let Some(catch_up) = &mut self.catch_up {
-                    catch_up.gone(now, from.peer, first, kept_from, commit);
+                    catch_up.gone(now, from.peer, first, first_retained, commit);
                 }
             }
             Message::Manifest(manifest) => {

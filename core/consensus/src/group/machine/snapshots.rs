@@ -62,13 +62,13 @@ impl<S: StateMachine> GroupMachine<S> {
         let log = group.raft.log();
         let wanted = self.saving.window_from(covered, &group.config, log);
         let seen = (wanted, self.shelf.changes());
-        if wanted <= log.kept_from() || self.compacted == seen {
+        if wanted <= log.first_retained() || self.compacted == seen {
             return;
         }
         self.compacted = seen;
         let size = |index| log.entry(index).map(Entry::size);
         let keep = self.shelf.keep_from(now, wanted, size);
-        if keep > log.kept_from() {
+        if keep > log.first_retained() {
             group.raft.compact_through(&mut group.ctx, keep.previous());
         }
     }

@@ -28,7 +28,7 @@ fn append(victim: &mut Single, previous: Position, entries: Vec<Entry>, commit: 
         previous,
         entries,
         commit: Index(commit),
-        kept_from: Index(1),
+        first_retained: Index(1),
         round: 1,
         can_wait: false,
     });

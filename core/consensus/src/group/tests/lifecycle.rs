@@ -173,7 +173,7 @@ fn append(entries: Vec<Entry>, can_wait: bool) -> Message {
         previous: Position::ZERO,
         entries,
         commit: Index(2),
-        kept_from: Index(1),
+        first_retained: Index(1),
         round: 1,
         can_wait,
     })

@@ -96,7 +96,7 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
             previous: victim.last,
             entries: vec![blank(last.0 + 1, term.0)],
             commit: last.next(),
-            kept_from: Index(1),
+            first_retained: Index(1),
             round: 1,
             can_wait: false,
         }),
@@ -117,7 +117,7 @@ fn not_for_readers(victim: &Status<'_>) -> Vec<Message> {
         },
         Message::Gone {
             first: last,
-            kept_from: Index(u64::MAX),
+            first_retained: Index(u64::MAX),
             commit: Index(u64::MAX),
         },
         Message::Manifest(Some(Box::new(manifest))),

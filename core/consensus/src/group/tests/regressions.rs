@@ -72,7 +72,7 @@ fn a_follower_that_differs_where_the_leader_s_log_begins_catches_up() {
         status.role == Role::Leader && status.term > Term(1)
     });
     let next = next.unwrap();
-    let kept = |cluster: &Net| cluster.status(next).kept_from;
+    let kept = |cluster: &Net| cluster.status(next).first_retained;
     let status = cluster.status(leader);
     let (shared, last) = (status.commit, status.last.index);
     // The other leader's log comes to begin within what the first has to itself.

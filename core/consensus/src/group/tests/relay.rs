@@ -106,7 +106,7 @@ fn passed_on(
         previous: Position::ZERO,
         entries: Vec::new(),
         commit: Index::ZERO,
-        kept_from: Index(1),
+        first_retained: Index(1),
         round: 1,
         can_wait: false,
     });

@@ -69,7 +69,7 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Begins to fetch from `sources`, the leader and its log from `kept_from` on being one of them. Each
+    /// Begins to fetch from `sources`, the leader and its log from `first_retained` on being one of them. Each
     /// comes with how far it is known to have committed; zero where nothing is known.
     pub(crate) fn new(
         now: Instant,
@@ -77,7 +77,7 @@ impl CatchUp {
         gap: &Gap,
         sources: &[(Member, Index)],
         leader: PeerId,
-        kept_from: Index,
+        first_retained: Index,
     ) -> Self {
         let mut catch_up = Self {
             generation: gap.generation,
@@ -89,14 +89,15 @@ impl CatchUp {
             messages: VecDeque::new(),
         };
         catch_up.sources.set(sources, leader);
-        catch_up.leader_at(now, gap.target, kept_from);
+        catch_up.leader_at(now, gap.target, first_retained);
         catch_up
     }
 
-    /// The leader has committed up to `commit`, and has its log from `kept_from` on.
-    pub(crate) fn leader_at(&mut self, now: Instant, commit: Index, kept_from: Index) {
+    /// The leader has committed up to `commit`, and has its log from `first_retained` on.
+    pub(crate) fn leader_at(&mut self, now: Instant, commit: Index, first_retained: Index) {
         self.target = self.target.max(commit);
-        self.sources.note(self.sources.leader(), kept_from, commit);
+        self.sources
+            .note(self.sources.leader(), first_retained, commit);
         self.pump(now);
     }
 
@@ -163,7 +164,7 @@ impl CatchUp {
         now: Instant,
         from: PeerId,
         first: Index,
-        kept_from: Index,
+        first_retained: Index,
         commit: Index,
     ) {
         if self.asked_for(from, first).is_none() {
@@ -171,8 +172,8 @@ impl CatchUp {
         }
         if commit < first {
             self.sources.note_behind(now, from, commit);
-        } else if kept_from > first {
-            self.sources.note(from, kept_from, commit);
+        } else if first_retained > first {
+            self.sources.note(from, first_retained, commit);
         } else {
             self.sources.distrust(from);
         }

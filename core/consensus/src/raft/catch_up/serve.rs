@@ -12,7 +12,7 @@ pub(crate) trait LogView {
     /// The entry at `index`, if it is kept.
     fn entry(&self, index: Index) -> Option<&Entry>;
     /// The lowest index that is kept; above the last where none is.
-    fn kept_from(&self) -> Index;
+    fn first_retained(&self) -> Index;
     /// The last index.
     fn last_index(&self) -> Index;
     /// How far it is known to be committed.
@@ -45,7 +45,7 @@ pub(crate) fn fetch(config: &Config, log: &impl LogView, first: Index, last: Ind
     if entries.is_empty() {
         return Message::Gone {
             first,
-            kept_from: log.kept_from(),
+            first_retained: log.first_retained(),
             commit,
         };
     }

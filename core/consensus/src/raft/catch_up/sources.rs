@@ -42,7 +42,7 @@ pub(crate) struct Source {
     /// It has committed at least this much.
     commit: Index,
     /// It no longer has what lies below.
-    kept_from: Index,
+    first_retained: Index,
     /// It said that it has committed no more than this; not to be believed after the instant.
     behind: Option<(Index, Instant)>,
     /// The position of a snapshot that it said not to have.
@@ -61,7 +61,7 @@ impl Source {
         Self {
             member,
             commit: Index::ZERO,
-            kept_from: Index::ZERO,
+            first_retained: Index::ZERO,
             behind: None,
             lacks: None,
             distrusted: false,
@@ -77,7 +77,7 @@ impl Source {
 
     /// Whether it may have the committed entry at `index`, for all that is known.
     pub(crate) fn may_have(&self, index: Index) -> bool {
-        self.kept_from <= index && self.behind.is_none_or(|(commit, _)| commit >= index)
+        self.first_retained <= index && self.behind.is_none_or(|(commit, _)| commit >= index)
     }
 
     /// Whether it is known to have committed `index`.
@@ -158,10 +158,10 @@ impl Sources {
         self.pause
     }
 
-    /// Takes note that `peer` no longer has what lies below `kept_from`, and has committed `commit`.
-    pub(crate) fn note(&mut self, peer: PeerId, kept_from: Index, commit: Index) {
+    /// Takes note that `peer` no longer has what lies below `first_retained`, and has committed `commit`.
+    pub(crate) fn note(&mut self, peer: PeerId, first_retained: Index, commit: Index) {
         if let Some(source) = self.sources.get_mut(&peer) {
-            source.kept_from = source.kept_from.max(kept_from);
+            source.first_retained = source.first_retained.max(first_retained);
             source.has_committed_at_least(commit);
         }
     }
@@ -205,7 +205,7 @@ impl Sources {
     pub(crate) fn is_gone_somewhere(&self, index: Index) -> bool {
         self.sources
             .values()
-            .any(|source| !source.distrusted && source.kept_from > index)
+            .any(|source| !source.distrusted && source.first_retained > index)
     }
 
     /// Whether anybody is expected to answer such a request.

@@ -182,8 +182,8 @@ impl Interpreter {
             let Some(sent) = wire.iter().position(is_free).and_then(|at| wire.remove(at)) else {
                 return Ok(());
             };
-            let is_cut = self.cut.iter().any(|it| it.fits(&sent));
-            self.deliver(sent, is_cut);
+            let is_partitioned = self.cut.iter().any(|it| it.fits(&sent));
+            self.deliver(sent, is_partitioned);
         }
         Err("messages are exchanged without end".to_owned())
     }

@@ -49,7 +49,7 @@ use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 
 use super::history::Start;
-use super::{Backoff, Beginning, Place, ProducerInstance, Refusal};
+use super::{Backoff, Beginning, Place, ProducerInstance, SubscriptionRefusal};
 
 /// The most producers whose place in the sequence is kept after they are gone.
 const SEEN_MAX: usize = 4_096;
@@ -146,7 +146,7 @@ pub enum Input {
         /// The attempt.
         attempt: AttemptId,
         /// Why.
-        refusal: Refusal,
+        refusal: SubscriptionRefusal,
     },
     /// The producer's messages are of a type that cannot be read here. The attempt goes on, so that the producer knows of this
     /// consumer, until it is lost or given up.
@@ -243,14 +243,14 @@ pub enum Event {
         /// The producer.
         peer: PeerId,
         /// Why.
-        refusal: Refusal,
+        refusal: SubscriptionRefusal,
     },
     /// The producer's messages are of another type, of which this consumer can read a part. Others are passed over, and counted as
     /// missing.
-    Differs {
+    SchemaDiffers {
         /// The producer.
         peer: PeerId,
-        /// What cannot be read; `there` is the producer's.
+        /// What cannot be read; `remote` is the producer's.
         difference: Difference,
     },
     /// Messages of a producer are missing: it has sent them while this consumer was not subscribed, or was too
@@ -297,10 +297,10 @@ pub enum State {
         /// When it is asked again.
         until: Instant,
         /// Why it has refused, where it has.
-        refusal: Option<Refusal>,
+        refusal: Option<SubscriptionRefusal>,
     },
     /// Its messages are of a type that cannot be read here.
-    Unsuitable(Difference),
+    Incompatible(Difference),
 }
 
 #[derive(Debug)]
@@ -331,9 +331,9 @@ enum Link {
     },
     BackingOff {
         until: Instant,
-        refusal: Option<Refusal>,
+        refusal: Option<SubscriptionRefusal>,
     },
-    Unsuitable {
+    Incompatible {
         attempt: AttemptId,
         difference: Difference,
     },
@@ -414,7 +414,7 @@ impl Machine {
                 until: *until,
                 refusal: refusal.clone(),
             },
-            Link::Unsuitable { difference, .. } => State::Unsuitable(difference.clone()),
+            Link::Incompatible { difference, .. } => State::Incompatible(difference.clone()),
         })
     }
 
@@ -484,7 +484,7 @@ impl Machine {
                 | Link::Waiting(_)
                 | Link::Subscribed { .. }
                 | Link::Leaving { .. }
-                | Link::Unsuitable { .. },
+                | Link::Incompatible { .. },
             ))
             | None => false,
         }
@@ -627,8 +627,8 @@ impl Machine {
     /// The producer's messages cannot be read. The attempt stays, without being counted among those that are wanted.
     fn unreadable(&mut self, attempt: AttemptId, difference: Difference) {
         if let Some(&peer) = self.attempts.get(&attempt) {
-            let refusal = Refusal::Unreadable(difference.clone());
-            let link = Link::Unsuitable {
+            let refusal = SubscriptionRefusal::IncompatibleSchema(difference.clone());
+            let link = Link::Incompatible {
                 attempt,
                 difference,
             };
@@ -667,7 +667,7 @@ impl Machine {
             Some(
                 Link::Connecting(attempt)
                 | Link::Waiting(attempt)
-                | Link::Unsuitable { attempt, .. },
+                | Link::Incompatible { attempt, .. },
             ) => {
                 // It may have begun, and the news of it be on the way.
                 self.leaving.insert(attempt, peer);
@@ -684,7 +684,7 @@ impl Machine {
     }
 
     /// Schedules a retry after an attempt has ended, unless the catalog no longer lists `peer`.
-    fn back_off(&mut self, now: Instant, peer: PeerId, refusal: Option<Refusal>) {
+    fn back_off(&mut self, now: Instant, peer: PeerId, refusal: Option<SubscriptionRefusal>) {
         let Some(producer) = self.producers.get_mut(&peer) else {
             return;
         };
@@ -695,7 +695,7 @@ impl Machine {
         }
         producer.failures = match refusal {
             // A difference of types does not go away by asking soon.
-            Some(Refusal::Unreadable(_)) => u32::MAX,
+            Some(SubscriptionRefusal::IncompatibleSchema(_)) => u32::MAX,
             _ => producer.failures.saturating_add(1),
         };
         let until = now + self.config.backoff.delay(producer.failures, &mut self.rng);
@@ -815,7 +815,7 @@ impl Link {
             | Self::Waiting(_)
             | Self::Subscribed { .. }
             | Self::Leaving { .. } => true,
-            Self::Standby | Self::BackingOff { .. } | Self::Unsuitable { .. } => false,
+            Self::Standby | Self::BackingOff { .. } | Self::Incompatible { .. } => false,
         }
     }
 
@@ -825,7 +825,7 @@ impl Link {
             | Self::Waiting(attempt)
             | Self::Subscribed { attempt, .. }
             | Self::Leaving { attempt, .. }
-            | Self::Unsuitable { attempt, .. } => Some(*attempt),
+            | Self::Incompatible { attempt, .. } => Some(*attempt),
             Self::Standby | Self::BackingOff { .. } => None,
         }
     }
@@ -837,7 +837,7 @@ impl Link {
             | Self::Connecting(_)
             | Self::Waiting(_)
             | Self::Subscribed { .. }
-            | Self::Unsuitable { .. } => None,
+            | Self::Incompatible { .. } => None,
         }
     }
 }
@@ -867,7 +867,7 @@ impl smalti_base::Machine for Machine {
                         matches!(
                             producer.link,
                             Some(Link::BackingOff {
-                                refusal: Some(Refusal::Rejected),
+                                refusal: Some(SubscriptionRefusal::Rejected),
                                 ..
                             })
                         )
@@ -911,7 +911,7 @@ impl smalti_base::Machine for Machine {
                 difference,
             } => {
                 if let Some(&peer) = self.attempts.get(&attempt) {
-                    let event = Event::Differs { peer, difference };
+                    let event = Event::SchemaDiffers { peer, difference };
                     self.outputs.push_back(Output::Event(event));
                 }
             }

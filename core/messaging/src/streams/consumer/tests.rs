@@ -182,7 +182,7 @@ fn a_reply_that_arrives_after_the_catalog_removal_starts_the_subscription() {
 #[test]
 fn a_failed_request_to_an_unlisted_producer_is_not_retried() {
     let attempt = AttemptId(0);
-    let refusal = Refusal::ShuttingDown;
+    let refusal = SubscriptionRefusal::ShuttingDown;
     let difference = difference();
     for failure in [
         lost(0, None),
@@ -504,13 +504,13 @@ fn a_refusal_is_told_and_asked_again_at_once_when_its_reason_may_be_gone() {
     named(&mut machine, now, &[candidate(1)]);
     let refused = Input::Refused {
         attempt: AttemptId(0),
-        refusal: Refusal::Rejected,
+        refusal: SubscriptionRefusal::Rejected,
     };
     assert_eq!(
         handle(&mut machine, now, refused),
         [Output::Event(Event::Refused {
             peer: peer(1),
-            refusal: Refusal::Rejected
+            refusal: SubscriptionRefusal::Rejected
         })]
     );
     assert!(matches!(
@@ -518,7 +518,7 @@ fn a_refusal_is_told_and_asked_again_at_once_when_its_reason_may_be_gone() {
         Some((
             _,
             State::BackingOff {
-                refusal: Some(Refusal::Rejected),
+                refusal: Some(SubscriptionRefusal::Rejected),
                 ..
             }
         ))
@@ -543,8 +543,8 @@ fn a_refusal_is_told_and_asked_again_at_once_when_its_reason_may_be_gone() {
 fn difference() -> Difference {
     Difference {
         path: "Order.price".to_owned(),
-        there: "u32".to_owned(),
-        here: "String".to_owned(),
+        remote: "u32".to_owned(),
+        local: "String".to_owned(),
     }
 }
 
@@ -560,13 +560,16 @@ fn a_producer_of_an_unreadable_type_is_known_and_another_takes_its_place() {
         attempt,
         difference: difference(),
     };
-    let refusal = Refusal::Unreadable(difference());
+    let refusal = SubscriptionRefusal::IncompatibleSchema(difference());
     let outputs = handle(&mut machine, now, unreadable);
     let [told, Output::Subscribe { .. }] = &outputs[..] else {
         panic!("{outputs:?}")
     };
     assert_eq!(*told, Output::Event(Event::Refused { peer, refusal }));
-    assert_eq!(machine.state(&peer), Some(State::Unsuitable(difference())));
+    assert_eq!(
+        machine.state(&peer),
+        Some(State::Incompatible(difference()))
+    );
     // It has ended, perhaps to begin anew with another type.
     let AttemptId(attempt) = attempt;
     handle(&mut machine, now, lost(attempt, None));
@@ -635,7 +638,7 @@ fn the_best_producers_are_asked_and_who_fails_is_replaced_by_the_next_best() {
     handle(&mut machine, now, subscribed(0, LIFE, 0));
     let refused = Input::Refused {
         attempt: AttemptId(1),
-        refusal: Refusal::Rejected,
+        refusal: SubscriptionRefusal::Rejected,
     };
     let outputs = handle(&mut machine, now, refused);
     assert_eq!(outputs[1..], [subscribe(2, 3)]);

@@ -254,7 +254,7 @@ impl Field {
 
     /// It is there, with whatever value: an option is `Some`, a list not empty, an enum has the variant that the name
     /// ends with.
-    pub fn is_there(self) -> Criteria {
+    pub fn exists(self) -> Criteria {
         self.compare(Comparison::IsThere)
     }
 

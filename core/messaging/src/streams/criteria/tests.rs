@@ -64,19 +64,19 @@ fn comparisons_find_their_fields_and_nothing_else() {
         (field("tags").is("old"), false),
         (field("place.0").below(0), true),
         (field("place.1").below(0), false),
-        (field("place.2").is_there(), false),
+        (field("place.2").exists(), false),
         (field("limits.day").is(7), true),
-        (field("limits.week").is_there(), false),
+        (field("limits.week").exists(), false),
         (field("shelves.2").is(true), true),
-        (field("shelves.3").is_there(), false),
+        (field("shelves.3").exists(), false),
         (field("mark").is("x"), true),
-        (field("price.0").is_there(), false),
-        (field("unknown").is_there(), false),
-        (field("place").is_there(), true),
-        (field("").is_there(), true),
+        (field("price.0").exists(), false),
+        (field("unknown").exists(), false),
+        (field("place").exists(), true),
+        (field("").exists(), true),
         (field("state").is("Open"), true),
-        (field("state.Open").is_there(), true),
-        (field("state.Filled").is_there(), false),
+        (field("state.Open").exists(), true),
+        (field("state.Filled").exists(), false),
     ];
     for (criteria, expected) in table {
         assert_eq!(
@@ -92,11 +92,8 @@ fn comparisons_find_their_fields_and_nothing_else() {
         ..order(State::Open)
     };
     for name in ["discount", "tags"] {
-        assert!(
-            field(name).is_there().selects(&order(State::Open)),
-            "{name}"
-        );
-        assert!(!field(name).is_there().selects(&none), "{name}");
+        assert!(field(name).exists().selects(&order(State::Open)), "{name}");
+        assert!(!field(name).exists().selects(&none), "{name}");
     }
 }
 
@@ -133,9 +130,9 @@ fn bytes_are_compared_whole_and_the_unknown_satisfies_no_comparison() {
             .starts_with("eu/")
             .selects_bytes(b"us/nyc")
     );
-    assert!(!Criteria::field("x").is_there().selects_bytes(b"eu/paris"));
-    assert!(!Criteria::field("x").is_there().selects_unknown());
-    assert!((!Criteria::field("x").is_there()).selects_unknown());
+    assert!(!Criteria::field("x").exists().selects_bytes(b"eu/paris"));
+    assert!(!Criteria::field("x").exists().selects_unknown());
+    assert!((!Criteria::field("x").exists()).selects_unknown());
 }
 
 #[test]
@@ -153,7 +150,7 @@ fn what_is_too_large_is_refused_by_both_ends() {
         Err(CriteriaError::TooManySteps(2 * STEPS_MAX - 1))
     );
     assert!(wire::decode::<Criteria>(&wire::encode(&too_many).unwrap()).is_err());
-    let long = Criteria::field(&"x".repeat(CRITERIA_LEN_MAX)).is_there();
+    let long = Criteria::field(&"x".repeat(CRITERIA_LEN_MAX)).exists();
     assert!(matches!(long.check(), Err(CriteriaError::TooLong(_))));
     for steps in [vec![], vec![Step::Not], vec![Step::And], {
         let mut steps = one().steps;

@@ -64,7 +64,10 @@ impl Model for QueueModel {
             Operation::Insert(priority, key, value) => {
                 let former = self.entries.insert(key, (priority, value));
                 let evicted = self.evict();
-                reply(Inserted { former, evicted })
+                reply(Inserted {
+                    previous: former,
+                    evicted,
+                })
             }
             Operation::Extend(entries) => {
                 let entries = entries.into_iter().map(|(p, key, v)| (key, (p, v)));
@@ -134,6 +137,7 @@ impl Model for QueueModel {
             }
             QueueChange::Removed(key) => assert!(self.entries.remove(&key).is_some()),
             QueueChange::Cleared => self.entries.clear(),
+            _ => unreachable!("the test must handle the new variant"),
         }
     }
 
@@ -185,7 +189,10 @@ fn a_queue_that_is_full_gives_up_the_lowest_priorities() {
     let evicted = |entry: Option<(u8, &str)>| {
         let evicted = entry.map(|(priority, key)| (priority, key.to_owned(), 0));
         let former = None;
-        Outcome::Applied(vec![reply(Inserted::<u8, String, u16> { former, evicted })])
+        Outcome::Applied(vec![reply(Inserted::<u8, String, u16> {
+            previous: former,
+            evicted,
+        })])
     };
     let count = |count: u64| Outcome::Applied(vec![reply(count)]);
     let steps = [

@@ -648,7 +648,7 @@ fn who_takes_fewer_values_of_the_same_type_stops_and_no_other() {
     };
     assert_eq!(
         strict.conflict(),
-        Some(&SchemaConflict::Unreadable(refused))
+        Some(&SchemaConflict::IncompatibleSchema(refused))
     );
     // Its own writer sends no such value.
     let (write, _) = one::<Cell<_>, _>(|it| it.write(strict::Email("nobody".to_owned())));

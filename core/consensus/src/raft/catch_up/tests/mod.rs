@@ -299,7 +299,7 @@ const LIES: [Lie; 11] = [
         if let Message::Fetched { first, commit, .. } = *answer {
             *answer = Message::Gone {
                 first,
-                kept_from: first,
+                first_retained: first,
                 commit,
             };
         }
@@ -390,7 +390,7 @@ fn what_was_not_asked_for_is_ignored() {
         world.deliver(peer(from), fetched);
         let gone = Message::Gone {
             first: Index(first),
-            kept_from: Index(9_999),
+            first_retained: Index(9_999),
             commit: Index(9_999),
         };
         world.deliver(peer(from), gone);

@@ -54,7 +54,7 @@ fn only_what_is_committed_is_served() {
     let answer = fetch(&config(), &source, Index(91), Index(100));
     let gone = Message::Gone {
         first: Index(91),
-        kept_from: Index(1),
+        first_retained: Index(1),
         commit: Index(90),
     };
     assert_eq!(answer, gone);
@@ -82,7 +82,7 @@ fn what_is_no_longer_there_is_said_to_be_gone() {
         let answer = fetch(&config(), &source, Index(first), Index(100));
         let gone = Message::Gone {
             first: Index(first),
-            kept_from: Index(50),
+            first_retained: Index(50),
             commit: Index(100),
         };
         assert_eq!(answer, gone);

@@ -53,12 +53,12 @@ fn random_world(seed: u64) -> World {
             rng.random_range(0..=len)
         };
         let at = rng.random_range(0..=commit / interval) * interval;
-        let kept_from = if at == 0 || is_compact {
+        let first_retained = if at == 0 || is_compact {
             at + 1
         } else {
             rng.random_range(1..=at + 1)
         };
-        let mut source = Source::new(number, &truth, kept_from, commit);
+        let mut source = Source::new(number, &truth, first_retained, commit);
         if at > 0 {
             let flavour = Some(number).filter(|_| !is_canonical);
             source = source.with_snapshot(snapshot(at, 1 + len as u32 % 40, flavour));

@@ -155,7 +155,7 @@ impl Default for Faults {
 pub(crate) struct Source {
     pub(crate) member: Member,
     truth: Rc<Vec<Entry>>,
-    kept_from: Index,
+    first_retained: Index,
     pub(crate) commit: Index,
     /// What it has above its commit index: nothing that was ever committed.
     tail: Vec<Entry>,
@@ -168,7 +168,7 @@ pub(crate) struct Source {
 
 impl LogView for Source {
     fn entry(&self, index: Index) -> Option<&Entry> {
-        if index < self.kept_from || index == Index::ZERO {
+        if index < self.first_retained || index == Index::ZERO {
             return None;
         }
         match index.0.checked_sub(self.commit.0 + 1) {
@@ -177,8 +177,8 @@ impl LogView for Source {
         }
     }
 
-    fn kept_from(&self) -> Index {
-        self.kept_from
+    fn first_retained(&self) -> Index {
+        self.first_retained
     }
 
     fn last_index(&self) -> Index {
@@ -191,9 +191,14 @@ impl LogView for Source {
 }
 
 impl Source {
-    /// The member `number` that has the entries from `kept_from` to `commit` of `truth`, and some above
+    /// The member `number` that has the entries from `first_retained` to `commit` of `truth`, and some above
     /// that nobody else has.
-    pub(crate) fn new(number: u8, truth: &Rc<Vec<Entry>>, kept_from: u64, commit: u64) -> Self {
+    pub(crate) fn new(
+        number: u8,
+        truth: &Rc<Vec<Entry>>,
+        first_retained: u64,
+        commit: u64,
+    ) -> Self {
         let tail = (commit + 1..commit + 40).map(|index| Entry {
             term: Term(1_000),
             index: Index(index),
@@ -202,7 +207,7 @@ impl Source {
         Self {
             member: member(number),
             truth: truth.clone(),
-            kept_from: Index(kept_from),
+            first_retained: Index(first_retained),
             commit: Index(commit),
             tail: tail.collect(),
             shelf: SnapshotShelf::new(&config()),
@@ -241,7 +246,7 @@ impl Source {
         } else {
             Index(wanted)
         };
-        self.kept_from = self.kept_from.max(cut);
+        self.first_retained = self.first_retained.max(cut);
     }
 
     fn answer(&mut self, now: Instant, message: &Message) -> Message {
@@ -344,7 +349,7 @@ impl World {
             &gap,
             &present,
             peer(leader),
-            leads.kept_from,
+            leads.first_retained,
         );
         let mut world = Self {
             now: Instant::ZERO,
@@ -512,9 +517,9 @@ impl World {
             } => self.catch_up.fetched(now, from, first, entries, commit),
             Message::Gone {
                 first,
-                kept_from,
+                first_retained,
                 commit,
-            } => self.catch_up.gone(now, from, first, kept_from, commit),
+            } => self.catch_up.gone(now, from, first, first_retained, commit),
             Message::Manifest(manifest) => {
                 self.catch_up
                     .manifest(now, from, manifest.map(|manifest| *manifest));
@@ -542,8 +547,8 @@ impl World {
     /// Tells the catch-up where the leader is by now.
     pub(crate) fn leader_speaks(&mut self) {
         let leader = &self.sources[&self.leader];
-        let (commit, kept_from) = (leader.commit, leader.kept_from);
-        self.catch_up.leader_at(self.now, commit, kept_from);
+        let (commit, first_retained) = (leader.commit, leader.first_retained);
+        self.catch_up.leader_at(self.now, commit, first_retained);
         self.drain();
     }
 

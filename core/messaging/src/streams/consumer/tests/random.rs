@@ -108,9 +108,9 @@ proptest! {
                     {
                         ended = Some(attempt);
                         let refusal = if capacity {
-                            Refusal::NoCapacity { max: 1 }
+                            SubscriptionRefusal::NoCapacity { max: 1 }
                         } else {
-                            Refusal::Rejected
+                            SubscriptionRefusal::Rejected
                         };
                         machine.handle(now, Input::Refused { attempt, refusal });
                     }
@@ -174,7 +174,7 @@ proptest! {
                     Output::Review | Output::Changed(_) => {}
                     Output::Event(
                         Event::Refused { .. }
-                        | Event::Differs { .. }
+                        | Event::SchemaDiffers { .. }
                         | Event::Lagged { .. }
 | Event::HistoryLost { .. }
                         | Event::Live { .. }

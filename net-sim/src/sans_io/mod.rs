@@ -1,6 +1,6 @@
 //! The bare event loop: machines, with no executor and no sockets between them.
 //!
-//! A [`World`] holds any number of nodes, each with one [`Machine`], and an [`Environment`] that says what
+//! An [`EventLoop`] holds any number of nodes, each with one [`Machine`], and an [`Environment`] that says what
 //! becomes of the machines' outputs: a message sent becomes a message received some time later, a thing to
 //! persist becomes a reply of the disk, and so on. All that is to happen waits in one queue, ordered by
 //! time and, within one nanosecond, by when it was put there. So a run is a function of its seed.
@@ -11,7 +11,7 @@
 //! use smalti_base::Machine;
 //! use smalti_core::time::{Duration, Instant};
 //! use smalti_sim::NodeIndex;
-//! use smalti_sim::bare::{Context, Datagrams, Environment, World};
+//! use smalti_sim::sans_io::{Context, Datagrams, Environment, EventLoop};
 //! use smalti_sim::time::SimTime;
 //!
 //! /// Passes on what it hears, one smaller each time.
@@ -45,7 +45,7 @@
 //!     fn digest(input: &u64) -> u64 { *input }
 //! }
 //!
-//! let mut world = World::new(7, Ring::default());
+//! let mut world = EventLoop::new(7, Ring::default());
 //! let first = world.add_node();
 //! world.add_node();
 //! world.add_node();
@@ -65,7 +65,7 @@ mod world;
 pub use context::{Context, Datagrams};
 pub use links::{LinkClosed, LinkConfig, LinkEvent, LinkId, LinkInput, Links};
 use smalti_base::Machine;
-pub use world::World;
+pub use world::EventLoop;
 
 use crate::NodeIndex;
 use crate::faults::Fault;

@@ -74,7 +74,7 @@ impl<I, T> Context<I, T> {
 
     /// Which life `node` is in: how often it has been started again.
     #[must_use]
-    pub fn life(&self, node: NodeIndex) -> u32 {
+    pub fn boot(&self, node: NodeIndex) -> u32 {
         self.nodes[node.0 as usize].life
     }
 
@@ -116,7 +116,7 @@ impl<I, T> Context<I, T> {
     #[must_use]
     pub fn streams_of(&self, node: NodeIndex) -> Streams {
         self.streams
-            .branch(&format!("{node} life {}", self.life(node)))
+            .branch(&format!("{node} life {}", self.boot(node)))
     }
 
     /// Hands `input` to `node` now, once what is being carried out has been. Inputs of a crashed node
@@ -139,7 +139,7 @@ impl<I, T> Context<I, T> {
 
     /// Hands `input` to `node` after `delay` unless it crashes before, as its own disk does.
     pub fn reply_after(&mut self, delay: Duration, node: NodeIndex, input: I) {
-        let life = self.life(node);
+        let life = self.boot(node);
         self.queue
             .push(self.now + delay, Scheduled::Reply(node, life, input));
     }

@@ -86,7 +86,7 @@ impl<P> Links<P> {
         context: &mut Context<I, T>,
     ) -> LinkId {
         let link = Link {
-            ends: [End::new(from, context.life(from)), End::new(to, u32::MAX)],
+            ends: [End::new(from, context.boot(from)), End::new(to, u32::MAX)],
         };
         let id = match self.free.pop() {
             Some(slot) => {
@@ -253,11 +253,11 @@ impl<P> Links<P> {
             Fault::Crash(node) => self.crashed(*node, context),
             Fault::Restart(node) => self.restarted(*node, context),
             Fault::Pause(_) | Fault::Resume(_) => self.look_at_all(context),
-            Fault::Cut(..)
+            Fault::PartitionOneWay(..)
             | Fault::Partition(..)
-            | Fault::Mend(..)
+            | Fault::RepairOneWay(..)
             | Fault::Repair(..)
-            | Fault::EndCut(..)
+            | Fault::EndPartitionOneWay(..)
             | Fault::EndPartition(..)
             | Fault::RepairAll => {
                 self.look_at_all(context);
@@ -274,7 +274,7 @@ impl<P> Links<P> {
             | Fault::FailSync(_)
             | Fault::FailWrite(_)
             | Fault::FailRead(_)
-            | Fault::Rot(..)
+            | Fault::Corrupt(..)
             | Fault::SlowDisk(..)
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)
@@ -322,7 +322,7 @@ impl<P> Links<P> {
         match item {
             Item::Dial => {
                 there.state = State::Open;
-                there.life = context.life(node);
+                there.life = context.boot(node);
                 self.transmit(id, DIALER, Item::Accept, 0, context);
                 self.look_for_silence(id, context);
                 Some((node, LinkInput::Incoming(id, from)))
@@ -377,7 +377,8 @@ impl<P> Links<P> {
         let from = link.ends[other(end) as usize].node;
         let there = &mut link.ends[end as usize];
         // Behind what is held up there is no way past.
-        if not_open || !there.held_up.is_empty() || context.faults.is_cut(from, there.node) {
+        if not_open || !there.held_up.is_empty() || context.faults.is_partitioned(from, there.node)
+        {
             there.held_up.insert(sequence, (item, len));
             return;
         }
@@ -432,7 +433,7 @@ impl<P> Links<P> {
             link.ends[DIALER as usize].lose_all_under_way();
         }
         // Word of a closing is sent once: where the way is cut, nobody hears of it.
-        if context.faults.is_cut(from, to) {
+        if context.faults.is_partitioned(from, to) {
             return State::Gone;
         }
         let reason = if refuses { LinkClosed::Refused } else { reason };

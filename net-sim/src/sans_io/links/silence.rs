@@ -45,7 +45,7 @@ impl<P> Links<P> {
                 continue;
             };
             let here = &link.ends[end as usize];
-            if here.node == node && here.state == State::Gone && here.life < context.life(node) {
+            if here.node == node && here.state == State::Gone && here.life < context.boot(node) {
                 self.reset(id, other(end), context);
             }
         }
@@ -65,8 +65,8 @@ impl<P> Links<P> {
         let there = &link.ends[end as usize];
         let to = there.node;
         if there.state.is_closed()
-            || context.faults.is_cut(from, to)
-            || context.faults.is_cut(to, from)
+            || context.faults.is_partitioned(from, to)
+            || context.faults.is_partitioned(to, from)
         {
             return;
         }
@@ -114,7 +114,7 @@ impl<P> Links<P> {
                 (peer.node, peer.state)
             };
             let here = &mut link.ends[end as usize];
-            let cut = context.faults.is_cut(peer, here.node);
+            let cut = context.faults.is_partitioned(peer, here.node);
             here.cut_since = cut.then(|| here.cut_since.unwrap_or(now));
             if here.state != State::Open {
                 continue;

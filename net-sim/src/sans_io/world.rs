@@ -36,7 +36,7 @@ struct Node<M: Machine> {
 }
 
 /// Nodes, each with one machine, in an environment. See the [module](super).
-pub struct World<M: Machine, E: Environment<M>> {
+pub struct EventLoop<M: Machine, E: Environment<M>> {
     nodes: Vec<Node<M>>,
     environment: E,
     context: Context<M::Input, E::Event>,
@@ -45,13 +45,13 @@ pub struct World<M: Machine, E: Environment<M>> {
     effort: Effort,
 }
 
-impl<M: Machine, E: Environment<M>> std::fmt::Debug for World<M, E> {
+impl<M: Machine, E: Environment<M>> std::fmt::Debug for EventLoop<M, E> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("World").finish_non_exhaustive()
+        f.debug_struct("EventLoop").finish_non_exhaustive()
     }
 }
 
-impl<M: Machine, E: Environment<M>> World<M, E> {
+impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
     /// A world without nodes and without faults.
     #[must_use]
     pub fn new(seed: u64, environment: E) -> Self {
@@ -79,7 +79,7 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
     /// second of its time, the 10 million of the default otherwise. A run in which machines set each other
     /// off without end then ends, and with words, where it would go on for hours of the processor.
     ///
-    /// Choose several times what the busiest second of a sound run takes, which [`World::busiest_second`]
+    /// Choose several times what the busiest second of a sound run takes, which [`EventLoop::busiest_second`]
     /// tells.
     pub const fn limit_effort(&mut self, steps: u64) {
         self.effort.limit(steps);
@@ -153,18 +153,18 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
         match scheduled {
             Scheduled::Input(node, input) => self.arrive(node, input),
             Scheduled::Reply(node, life, input) => {
-                if self.context.life(node) == life {
+                if self.context.boot(node) == life {
                     self.arrive(node, input);
                 }
             }
             Scheduled::Timer(node, life) => {
-                if self.context.life(node) == life && self.nodes[node.0 as usize].wake_at == at {
+                if self.context.boot(node) == life && self.nodes[node.0 as usize].wake_at == at {
                     self.nodes[node.0 as usize].wake_at = SimTime::NEVER;
                     self.wake(node);
                 }
             }
             Scheduled::Turn(node, life) => {
-                if self.context.life(node) == life {
+                if self.context.boot(node) == life {
                     self.end_turn(node);
                 }
             }
@@ -305,7 +305,7 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
     fn begin_turn(&mut self, index: NodeIndex) {
         let node = &mut self.nodes[index.0 as usize];
         if !node.queued.is_empty() && !std::mem::replace(&mut node.is_busy, true) {
-            let turn = Scheduled::Turn(index, self.context.life(index));
+            let turn = Scheduled::Turn(index, self.context.boot(index));
             self.context.queue.push(self.context.now + node.cost, turn);
         }
     }
@@ -462,11 +462,11 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
                 }
             }
             Fault::Crash(index) => self.crash(*index),
-            Fault::Cut(..)
+            Fault::PartitionOneWay(..)
             | Fault::Partition(..)
-            | Fault::Mend(..)
+            | Fault::RepairOneWay(..)
             | Fault::Repair(..)
-            | Fault::EndCut(..)
+            | Fault::EndPartitionOneWay(..)
             | Fault::EndPartition(..)
             | Fault::RepairAll
             | Fault::Links(_)
@@ -474,7 +474,7 @@ impl<M: Machine, E: Environment<M>> World<M, E> {
             | Fault::FailSync(_)
             | Fault::FailWrite(_)
             | Fault::FailRead(_)
-            | Fault::Rot(..)
+            | Fault::Corrupt(..)
             | Fault::SlowDisk(..)
             | Fault::FillDisk(_)
             | Fault::FreeDisk(_)

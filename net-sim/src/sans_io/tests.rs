@@ -142,10 +142,10 @@ impl Environment<Talker> for Wires {
     }
 }
 
-type Talk = World<Talker, Wires>;
+type Talk = EventLoop<Talker, Wires>;
 
 fn talk(links: LinkFaults) -> Talk {
-    let mut world = World::new(1, Wires::default());
+    let mut world = EventLoop::new(1, Wires::default());
     world.add_node();
     world.add_node();
     world.apply(Fault::Links(links));
@@ -273,7 +273,7 @@ fn a_long_partition_closes_both_ends_and_the_tail_is_lost() {
 #[test]
 fn under_a_one_way_cut_the_deaf_end_closes_first() {
     let (mut world, link) = linked();
-    world.apply(Fault::Cut(vec![A], vec![B]));
+    world.apply(Fault::PartitionOneWay(vec![A], vec![B]));
     world.input(A, Hear::Do(Do::Send(link, 1)));
     world.input(B, Hear::Do(Do::Send(link, 2)));
     world.run_until(at(60_000));
@@ -285,7 +285,7 @@ fn under_a_one_way_cut_the_deaf_end_closes_first() {
 #[test]
 fn an_end_that_timed_out_resets_the_other_once_they_reach_each_other() {
     let (mut world, _) = linked();
-    world.apply(Fault::Cut(vec![A], vec![B]));
+    world.apply(Fault::PartitionOneWay(vec![A], vec![B]));
     world.run_until(at(12_000));
     world.apply(Fault::RepairAll);
     world.run_until(at(60_000));
@@ -346,7 +346,7 @@ fn a_node_that_is_down_is_dialled_until_it_is_up_again() {
 #[test]
 fn dialling_in_vain_ends() {
     let mut world = talk(LinkFaults::constant(Duration::from_millis(10)));
-    world.apply(Fault::Cut(vec![B], vec![A]));
+    world.apply(Fault::PartitionOneWay(vec![B], vec![A]));
     world.input(A, Hear::Do(Do::Connect(B)));
     world.run_until(at(60_000));
     assert_eq!(closed(&world, A), Some((5_000, LinkClosed::Unreachable)));
@@ -529,8 +529,8 @@ impl Environment<Echo> for Canyon {
     }
 }
 
-fn echoes(limit: u64) -> World<Echo, Canyon> {
-    let mut world = World::new(1, Canyon);
+fn echoes(limit: u64) -> EventLoop<Echo, Canyon> {
+    let mut world = EventLoop::new(1, Canyon);
     world.limit_effort(limit);
     world.add_node();
     world.add_node();
@@ -556,7 +556,7 @@ fn a_run_that_runs_away_fails_with_who_and_what() {
 /// A crowd that talks under whatever faults the seed brings; the trace is all that is looked at.
 fn crowd(seed: u64, schedule: Option<&FaultSchedule>) -> Talk {
     let numbered = Some(BTreeMap::new());
-    let mut world = World::new(
+    let mut world = EventLoop::new(
         seed,
         Wires {
             numbered,
@@ -710,7 +710,7 @@ impl Environment<Counter> for Nothing {
 
 #[test]
 fn datagrams_are_lost_and_doubled_one_by_one() {
-    let mut world = World::new(1, Nothing);
+    let mut world = EventLoop::new(1, Nothing);
     world.add_node();
     world.add_node();
     world.apply(Fault::Links(LinkFaults {
@@ -733,7 +733,7 @@ fn datagrams_are_lost_and_doubled_one_by_one() {
 
 #[test]
 fn a_reply_of_the_disk_does_not_reach_the_next_life_and_a_datagram_does() {
-    let mut world = World::new(1, Nothing);
+    let mut world = EventLoop::new(1, Nothing);
     let node = world.add_node();
     let (_, context) = world.environment_mut();
     context.reply_after(Duration::from_secs(2), node, 1);
