@@ -4,18 +4,21 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use smalti_base::id::ParseIdError;
+use smalti_base::wire::ParsePeerAddrError;
 
-use crate::collections::{OpenError, WriteError};
+use crate::collections::{Collection, Lagged, OpenError, WriteError};
 use crate::functions::{CallError, CallRefusal, DispatchError, HandlerError};
 use crate::groups::{
-    BackupError, CommandError, DeleteError, JoinError, LeaveError, OperationError,
-    OperationRefused, QueryError, Stopped, TransferError,
+    BackupError, CommandError, DeleteError, InvalidBackup, JoinError, LeaveError, OperationError,
+    OperationRefused, QueryError, RestoreError, Stopped, TransferError,
 };
 use crate::leases::LeaseError;
 use crate::network::LinkError;
 use crate::streams::{
-    ConsumerError, EventsLagged, NotSynced, ProducerError, SendError, TrySendError,
+    ConsumerError, DecodeError, EncodeError, EventsLagged, NotSynced, ProducerError, SendError,
+    TryRecvError, TrySendError,
 };
+use crate::tickets::InvalidTicket;
 use crate::{discovery, network};
 
 /// An error of any Smalti operation.
@@ -139,6 +142,12 @@ impl StdError for Error {
     }
 }
 
+impl<C: Collection> From<Lagged<C>> for Error {
+    fn from(error: Lagged<C>) -> Self {
+        Self::new(ErrorKind::LimitExceeded, error)
+    }
+}
+
 /// Determines the properties of an operation's error.
 trait Classify {
     fn kind(&self) -> ErrorKind;
@@ -185,6 +194,17 @@ macro_rules! classify {
 
 classify! {
     type ParseIdError { _ => InvalidInput, }
+    type ParsePeerAddrError { _ => InvalidInput, }
+    type InvalidBackup { _ => InvalidInput, }
+    type InvalidTicket { _ => PermissionDenied, }
+    type RestoreError { _ => Incompatible, }
+    type DecodeError { _ => Incompatible, }
+    type EncodeError { _ => InvalidInput, }
+
+    type TryRecvError {
+        Self::Empty => Unavailable,
+        Self::Closed(_) => Stopped,
+    }
 
     type network::Error {
         Self::Bind(_) | Self::Storage(_) | Self::Dht(_) | Self::Metrics { .. } => Io,

@@ -339,7 +339,7 @@ impl<C> fmt::Debug for CommandError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match self {
             Self::Unencodable { .. } => "Unencodable",
-            Self::IncompatibleSchema { .. } => "Unreadable",
+            Self::IncompatibleSchema { .. } => "IncompatibleSchema",
             Self::TooLong { .. } => "TooLong",
             Self::Busy(_) => "Busy",
             Self::NotLeader(_) => "NotLeader",

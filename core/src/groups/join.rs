@@ -122,6 +122,7 @@ impl Joining {
             budget: Arc::new(Semaphore::new(BUDGET)),
             announcement,
             closing: registration.closing.clone(),
+            shutdown: self.groups.shutdown().clone(),
             departure_window: node.departure_window,
             command_timeout: self.command_timeout,
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),

@@ -76,6 +76,8 @@ pub(super) struct Parts {
     pub(super) budget: Arc<Semaphore>,
     pub(super) announcement: Announcement,
     pub(super) closing: CancellationToken,
+    /// Cancelled when the node starts to shut down.
+    pub(super) shutdown: CancellationToken,
     pub(super) departure_window: Duration,
     pub(super) command_timeout: Duration,
     /// The node's incarnation in the group once it has left for good.
@@ -643,6 +645,12 @@ impl Worker {
 
     fn end(&mut self, why: Stopped) -> Ended {
         self.has_ended = true;
+        // A node leaves its in-memory groups when it shuts down, but the cause is the shutdown.
+        let is_volatile = self.config().storage == consensus::StorageClass::Volatile;
+        let why = match why {
+            Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
+            why => why,
+        };
         self.log.stopped(&why);
         if !matches!(why, Stopped::Storage(_)) {
             // The store completes the submitted writes before it closes.

@@ -93,6 +93,16 @@ pub(super) struct Keeper<K: Key, V: Value> {
     state: watch::Sender<State>,
 }
 
+/// The task is dropped when the node shuts down. Nothing renews the lease after that.
+impl<K: Key, V: Value> Drop for Keeper<K, V> {
+    fn drop(&mut self) {
+        let is_held = matches!(*self.state.borrow(), State::Held(_));
+        if is_held {
+            self.state.send_replace(State::Lost);
+        }
+    }
+}
+
 impl<K: Key, V: Value> Keeper<K, V> {
     /// That of an entry that this node has asked for at `asked`, and the lease.
     pub(super) fn new(

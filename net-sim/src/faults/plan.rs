@@ -488,7 +488,10 @@ mod tests {
         type Class = fn(&mut FaultPlan) -> &mut Option<Churn>;
         let table: [(Class, [&str; 2]); 11] = [
             (|it| &mut it.partitions, ["Partition", "EndPartition"]),
-            (|it| &mut it.one_way, ["Cut", "EndCut"]),
+            (
+                |it| &mut it.one_way,
+                ["PartitionOneWay", "EndPartitionOneWay"],
+            ),
             (|it| &mut it.flapping, ["Partition", "EndPartition"]),
             (|it| &mut it.crashes, ["Crash", "Restart"]),
             (|it| &mut it.pauses, ["Pause", "Resume"]),

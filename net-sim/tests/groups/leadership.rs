@@ -48,6 +48,18 @@ fn the_only_healthy_node_leads_after_one_transfer() {
     }
 }
 
+#[test]
+fn unhealthy_nodes_do_not_trade_the_leadership() {
+    with_group(|control, hosts| async move {
+        for (_, group) in &hosts {
+            group.set_leadership_preference(RELUCTANT).unwrap();
+        }
+        control.sleep(SECOND).await;
+        let result = hosts[0].1.transfer_leadership(None).await;
+        assert_eq!(result, Err(TransferError::NoCandidate));
+    });
+}
+
 /// Runs `script` with the handles of the leader and of the two followers, by host name.
 fn with_group<F>(
     script: impl Fn(smalti_sim::Control, [(&'static str, Group<Journal>); 3]) -> F + 'static,

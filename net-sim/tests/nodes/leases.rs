@@ -166,3 +166,17 @@ fn the_lock_of_a_dead_node_is_free_soon_after_its_time_to_live() {
         });
     simulation.run().unwrap();
 }
+
+#[test]
+fn lease_is_not_held_after_a_shutdown() {
+    let simulation = Simulation::new(0).host("holder", |network| async move {
+        let locks = Leases::<u8>::open(&network, LOCKS).await?;
+        let lease = locks.lock(1).await?;
+        assert!(lease.is_held());
+        network.shutdown().await;
+        lease.lost().await;
+        assert!(!lease.is_held());
+        Ok(())
+    });
+    simulation.run().unwrap();
+}

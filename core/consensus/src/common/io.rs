@@ -281,9 +281,9 @@ pub enum TransferError {
         .0.short()
     )]
     Unavailable(PeerId),
-    /// No other voter is reachable, or the most preferred ones are lagging. The transfer was not
-    /// started.
-    #[error("failed to transfer leadership: no preferred voter is reachable and caught up")]
+    /// No other voter is reachable, the most preferred ones are lagging, or this node is reluctant
+    /// and no voter is more preferred. The transfer was not started.
+    #[error("failed to transfer leadership: no suitable voter is reachable and caught up")]
     NoCandidate,
     /// Another transfer is in progress, or has timed out within the last two election timeouts.
     /// The transfer was not started.

@@ -63,7 +63,10 @@ impl GroupKey {
     /// ```
     #[must_use]
     pub fn named(name: &'static str) -> Self {
-        UniqueId::from(name).into()
+        let mut key = Self::from(UniqueId::from(name));
+        // The id has no name if the process's table of names is full.
+        key.name = Some(name).filter(|it| (1..=100).contains(&it.len()));
+        key
     }
 
     /// Creates a key from a secret, as `smalti group --group-secret` does.

@@ -74,7 +74,13 @@ impl Raft {
         self.note_who_keeps_up(ctx, now);
         let successors = self.successors(ctx, now);
         let target = match target {
-            None => best(successors).ok_or(TransferError::NoCandidate)?,
+            None => {
+                // If all nodes are unhealthy, they must not pass the leadership around forever.
+                let is_normal = self.preference == LeadershipPreference::Normal;
+                let own = self.preference.reluctance();
+                let better = successors.filter(|it| is_normal || it.reluctance < own);
+                best(better).ok_or(TransferError::NoCandidate)?
+            }
             Some(peer) if self.configuration().new_voters().any(|it| it.peer == peer) => {
                 let named = successors.filter(|it| it.member.peer == peer);
                 best(named).ok_or(TransferError::Unavailable(peer))?

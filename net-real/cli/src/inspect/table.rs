@@ -55,7 +55,7 @@ impl Report {
         for (name, _) in groups.filter(|(_, leases)| !leases.complete) {
             let _ = writeln!(
                 text,
-                "\nnot all leases of {name} are shown; run `smalti get {name}`"
+                "\nnot all leases of {name} are shown; run `smalti get {name} --allow-stale`"
             );
         }
     }

@@ -1,0 +1,185 @@
+//! Tests how a consumer with a limit selects its producers.
+
+use super::*;
+
+#[test]
+fn the_best_producers_are_asked_and_who_fails_is_replaced_by_the_next_best() {
+    let mut machine = choosy(2);
+    let mut now = Instant::ZERO;
+    let all = [
+        at_cost(1, 40),
+        at_cost(2, 10),
+        at_cost(3, 30),
+        at_cost(4, 20),
+    ];
+    assert_eq!(
+        named(&mut machine, now, &all),
+        [subscribe(0, 2), subscribe(1, 4)]
+    );
+    assert_eq!(machine.state(&peer(1)), Some(State::Standby));
+    handle(&mut machine, now, subscribed(0, LIFE, 0));
+    let refused = Input::Refused {
+        attempt: AttemptId(1),
+        refusal: SubscriptionRefusal::Rejected,
+    };
+    let outputs = handle(&mut machine, now, refused);
+    assert_eq!(outputs[1..], [subscribe(2, 3)]);
+    handle(&mut machine, now, subscribed(2, LIFE, 0));
+    assert_eq!(
+        handle(&mut machine, now, lost(0, span(LIFE, 0, 5))),
+        [unsubscribed(2), subscribe(3, 1)]
+    );
+    handle(&mut machine, now, subscribed(3, LIFE, 0));
+    // Those that have failed are on standby once their back-off is over.
+    while machine
+        .producers()
+        .any(|(_, state)| matches!(state, State::BackingOff { .. }))
+    {
+        let outputs = wait(&mut machine, &mut now);
+        assert!(
+            outputs.iter().all(|output| *output == Output::Review),
+            "{outputs:?}"
+        );
+    }
+    assert_eq!(machine.state(&peer(2)), Some(State::Standby));
+}
+
+#[test]
+fn a_producer_that_lets_wait_is_replaced_and_may_come_back_for_the_worst() {
+    let mut machine = choosy(1);
+    let now = Instant::ZERO;
+    named(&mut machine, now, &[at_cost(1, 10), at_cost(2, 20)]);
+    let waiting = Input::Waiting {
+        attempt: AttemptId(0),
+        max: 3,
+    };
+    let told = Event::Waiting {
+        peer: peer(1),
+        max: 3,
+    };
+    assert_eq!(
+        handle(&mut machine, now, waiting),
+        [Output::Event(told), subscribe(1, 2)]
+    );
+    handle(&mut machine, now, subscribed(1, LIFE, 0));
+    assert_eq!(
+        handle(&mut machine, now, subscribed(0, LIFE, 7)),
+        [told_subscribed(1), Output::Leave(AttemptId(1))]
+    );
+    assert_eq!(machine.state(&peer(2)), Some(State::Leaving));
+    assert_eq!(
+        handle(&mut machine, now, lost(1, span(LIFE, 0, 4))),
+        [unsubscribed(2)]
+    );
+    assert_eq!(machine.state(&peer(2)), Some(State::Standby));
+}
+
+#[test]
+fn a_consumer_goes_over_only_to_who_is_clearly_better_twice_in_a_row() {
+    let mut machine = choosy(1);
+    let mut now = Instant::ZERO;
+    named(&mut machine, now, &[candidate(1)]);
+    handle(&mut machine, now, subscribed(0, LIFE, 0));
+    let mut review = |machine: &mut Machine, answer: &[(u8, u64)]| {
+        assert_eq!(wait(machine, &mut now), [Output::Review]);
+        (now, handle(machine, now, rtts(answer)))
+    };
+    let both = [candidate(1), at_cost(2, 0)];
+    named(&mut machine, Instant::ZERO, &both);
+    // Not by enough; then once only; then twice.
+    for answer in [[(1, 100), (2, 90)], [(1, 100), (2, 50)], [(1, 60), (2, 50)]] {
+        assert_eq!(review(&mut machine, &answer).1, []);
+    }
+    assert_eq!(review(&mut machine, &[(1, 100), (2, 50)]).1, []);
+    let (now, outputs) = review(&mut machine, &[(1, 100), (2, 60)]);
+    assert_eq!(outputs, [subscribe(1, 2)]);
+    // The one it had sends on until the other one does.
+    assert_eq!(machine.state(&peer(1)), Some(State::Subscribed));
+    assert_eq!(
+        handle(&mut machine, now, subscribed(1, LIFE, 0)),
+        [told_subscribed(2), Output::Leave(AttemptId(0))]
+    );
+    // It ends in good time, or is not waited for.
+    let left = machine.poll_timeout().unwrap().0;
+    let mut late = now;
+    let mut outputs = Vec::new();
+    while late < now + LEAVE_TIMEOUT {
+        late = machine.poll_timeout().unwrap().0;
+        machine.handle_timeout(late);
+        outputs.extend(drain(&mut machine));
+    }
+    assert!(left > now);
+    assert!(
+        outputs.contains(&Output::Unsubscribe(AttemptId(0))),
+        "{outputs:?}"
+    );
+    assert!(outputs.contains(&unsubscribed(1)));
+    assert_eq!(machine.state(&peer(1)), Some(State::Standby));
+}
+
+#[test]
+fn a_switch_that_fails_leaves_everything_as_it_is() {
+    let mut machine = choosy(1);
+    let mut now = Instant::ZERO;
+    named(&mut machine, now, &[at_cost(1, 10)]);
+    handle(&mut machine, now, subscribed(0, LIFE, 0));
+    named(&mut machine, now, &[at_cost(1, 10), at_cost(2, 5)]);
+    for _ in 0..2 {
+        assert_eq!(wait(&mut machine, &mut now), [Output::Review]);
+        let same = Input::Reviewed(BTreeMap::new());
+        let outputs = handle(&mut machine, now, same);
+        if outputs == [subscribe(1, 2)] {
+            assert_eq!(handle(&mut machine, now, lost(1, None)), []);
+        }
+    }
+    assert_eq!(machine.state(&peer(1)), Some(State::Subscribed));
+    assert!(matches!(
+        machine.state(&peer(2)),
+        Some(State::BackingOff { .. })
+    ));
+}
+
+#[test]
+fn a_producer_that_is_too_far_away_is_left_and_one_that_is_about_to_end_is_not() {
+    let mut machine = machine();
+    let now = Instant::ZERO;
+    named(&mut machine, now, &[candidate(1), candidate(2)]);
+    handle(&mut machine, now, subscribed(0, LIFE, 0));
+    handle(&mut machine, now, subscribed(1, LIFE, 0));
+    let changed = Input::CatalogChanged {
+        named: Vec::new(),
+        gone: vec![peer(1)],
+        far: vec![peer(2)],
+    };
+    assert_eq!(
+        handle(&mut machine, now, changed),
+        [Output::Unsubscribe(AttemptId(1)), unsubscribed(2)]
+    );
+    assert_eq!(machine.state(&peer(1)), Some(State::Subscribed));
+    assert_eq!(machine.state(&peer(2)), None);
+    handle(&mut machine, now, lost(1, span(LIFE, 0, 4)));
+    // It is near again.
+    assert_eq!(
+        named(&mut machine, now, &[candidate(2)]),
+        [subscribe_at(2, 2, Beginning::At(place(4)))]
+    );
+}
+
+#[test]
+fn equal_producers_are_chosen_by_lot() {
+    let chosen: BTreeSet<PeerId> = (0..20)
+        .map(|seed| {
+            let config = Config {
+                max_producers: Some(1),
+                ..Config::default()
+            };
+            let mut machine = Machine::new(config, ChaCha8Rng::seed_from_u64(seed));
+            let outputs = named(&mut machine, Instant::ZERO, &[candidate(1), candidate(2)]);
+            match outputs[..] {
+                [Output::Subscribe { peer, .. }] => peer,
+                _ => panic!("{outputs:?}"),
+            }
+        })
+        .collect();
+    assert_eq!(chosen.len(), 2);
+}

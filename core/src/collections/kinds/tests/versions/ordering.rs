@@ -1,0 +1,162 @@
+//! Tests keys and priorities whose `Ord` implementation is not a total order.
+
+use std::cmp::Ordering;
+
+use super::*;
+
+/// A price as people write it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct Price(f64);
+
+impl Eq for Price {}
+
+impl PartialOrd for Price {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Price {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.0.partial_cmp(&other.0).unwrap()
+    }
+}
+
+/// Keys of two kinds, each with an order, and without one together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Fruit {
+    Apple(u8),
+    Pear(u8),
+}
+
+impl PartialOrd for Fruit {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Fruit {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Apple(this), Self::Apple(other)) | (Self::Pear(this), Self::Pear(other)) => {
+                this.cmp(other)
+            }
+            _ => panic!("apples and pears"),
+        }
+    }
+}
+
+#[test]
+fn a_key_that_has_no_order_is_not_sent() {
+    type Queue = PriorityQueue<Price, u8, u8>;
+    let unordered = [
+        one::<Queue, _>(|it| {
+            it.insert(Price(f64::NAN), 1, 1);
+        })
+        .0,
+        one::<Queue, _>(|it| {
+            it.extend([(Price(1.0), 1, 1), (Price(f64::NAN), 2, 2)]);
+        })
+        .0,
+        one::<Queue, _>(|it| {
+            it.update_priority(1, Price(f64::NAN));
+        })
+        .0,
+        one::<Queue, _>(|it| {
+            it.remove_range(Price(f64::NAN)..);
+        })
+        .0,
+    ];
+    for batch in unordered {
+        let error = batch.operations.error();
+        assert_eq!(error, Some(&smalti_collections::Unwritable::Unordered));
+    }
+    let (batch, _) = one::<Queue, _>(|it| it.insert(Price(1.0), 1, 1));
+    assert_eq!(batch.operations.error(), None);
+}
+
+#[test]
+fn who_cannot_order_what_others_can_stops_and_no_other() {
+    /// The same type, mended.
+    mod mended {
+        use super::{Deserialize, Ordering, Serialize};
+        #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+        pub(super) struct Price(pub(super) f64);
+        impl Eq for Price {}
+        impl PartialOrd for Price {
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
+        impl Ord for Price {
+            fn cmp(&self, other: &Self) -> Ordering {
+                self.0.total_cmp(&other.0)
+            }
+        }
+    }
+    let mut old = Any::new::<Set<Price>>();
+    let mut new = Any::new::<Set<mended::Price>>();
+    let (batch, _) = one::<Set<_>, _>(|it| it.insert(mended::Price(f64::NAN)));
+    let request = batch.operations.into_request();
+    let command = request.command(new.types(), new.schemas());
+    assert!(matches!(new.apply(Index(1), &command), Outcome::Applied(_)));
+    old.apply(Index(1), &command);
+    let says = old.conflict().unwrap().to_string();
+    assert!(says.contains("cannot be compared with itself"), "{says}");
+}
+
+#[test]
+fn keys_that_have_no_order_together_are_refused_by_all_alike() {
+    fn mixed<C: Collection>(put: fn(&mut Batch<C>, Fruit), len: fn(C) -> usize) {
+        let mut members = Members::new([Any::new::<C>(), Any::new::<C>()]);
+        let commit = |members: &mut Members, fruits: &[Fruit]| {
+            let mut batch = Batch::new();
+            fruits.iter().for_each(|fruit| put(&mut batch, *fruit));
+            members.commit(0, batch).err()
+        };
+        let [apple, pear] = [Fruit::Apple(0), Fruit::Pear(0)];
+        assert_eq!(
+            commit(&mut members, &[pear, apple]),
+            Some(Outcome::Unordered)
+        );
+        let apples: Vec<_> = (0..200).map(Fruit::Apple).collect();
+        assert_eq!(commit(&mut members, &apples), None);
+        // One member's structure has come about in another way.
+        members.restore(1, 0, 100);
+        let some = [Fruit::Apple(220), pear];
+        assert_eq!(commit(&mut members, &some), Some(Outcome::Unordered));
+        assert_eq!(commit(&mut members, &[pear]), Some(Outcome::Unordered));
+        assert_eq!(len(members.seen(1)), 200, "nothing of it was applied");
+        assert_eq!(commit(&mut members, &[Fruit::Apple(221)]), None);
+        members.are_level();
+    }
+    mixed::<Set<Fruit>>(
+        |it, fruit| {
+            it.insert(fruit);
+        },
+        |it| it.len(),
+    );
+    mixed::<Map<Fruit, u8>>(
+        |it, fruit| {
+            it.insert(fruit, 1);
+        },
+        |it| it.len(),
+    );
+    fn number(fruit: Fruit) -> u8 {
+        match fruit {
+            Fruit::Apple(number) | Fruit::Pear(number) => number,
+        }
+    }
+    mixed::<PriorityQueue<Fruit, u8, ()>>(
+        |it, fruit| {
+            it.insert(fruit, number(fruit), ());
+        },
+        |it| it.len(),
+    );
+    mixed::<PriorityQueue<u8, Fruit, ()>>(
+        |it, fruit| {
+            it.insert(number(fruit), fruit, ());
+        },
+        |it| it.len(),
+    );
+}
