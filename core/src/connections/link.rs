@@ -45,6 +45,7 @@ pub enum Access {
 }
 
 /// What two ends of a [`Link`] agree on at compile time.
+#[doc(hidden)]
 pub trait Protocol: Send + Sync + 'static {
     /// Names the protocol and its version in the TLS handshake.
     const ALPN: Alpn;
@@ -59,6 +60,7 @@ pub trait Protocol: Send + Sync + 'static {
 /// A typed, framed, bidirectional stream of protocol `P` to one peer.
 ///
 /// Dropping it abandons the stream in both directions; [`LinkSender::finish`] ends it in good order.
+#[doc(hidden)]
 pub struct Link<P: Protocol> {
     sender: LinkSender<P>,
     receiver: LinkReceiver<P>,
@@ -140,6 +142,7 @@ impl<P: Protocol> Link<P> {
 }
 
 /// The sending half of a [`Link`].
+#[doc(hidden)]
 pub struct LinkSender<P: Protocol> {
     lease: Arc<Lease>,
     stream: Box<dyn SendStream>,
@@ -250,6 +253,7 @@ impl<P: Protocol> LinkSender<P> {
 }
 
 /// The receiving half of a [`Link`].
+#[doc(hidden)]
 pub struct LinkReceiver<P: Protocol> {
     lease: Arc<Lease>,
     frames: FrameReader,

@@ -21,7 +21,7 @@ pub(crate) use isolation::warn_if_isolated;
 pub use peer_condition::PeerCondition;
 pub(crate) use predicate::{PeerPredicate, satisfies};
 pub use renewal::RenewalError;
-pub use smalti_base::wire::{HostAddr, ParsePeerAddrError, PeerAddr};
+pub use smalti_base::wire::{HostAddr, ParseHostAddrError, ParsePeerAddrError, PeerAddr};
 pub use smalti_discovery::{
     BootstrapPeer, Catalog, Config, ConfigBuilder, ConfigError, EntryError, EntryRefusal,
     EntryVersion, Event, GroupInfo, PeerEntry, PeerInfo, RequestError, SignedPeerEntry, Status,

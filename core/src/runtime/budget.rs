@@ -14,6 +14,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 /// oldest reservations. An attacker therefore displaces mostly itself, and cannot lock others out
 /// by filling the budget first.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct Budget<K>(Arc<Mutex<State<K>>>);
 
 #[derive(Debug)]
@@ -34,6 +35,7 @@ struct Owner {
 
 /// A part of a [`Budget`]. Dropping it returns its cost.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Reservation<K: Copy + Ord> {
     budget: Budget<K>,
     owner: K,
@@ -145,6 +147,7 @@ impl<K: Copy + Ord> Drop for Reservation<K> {
 
 /// The origin of a connection: an IPv4 address, or the /64 prefix that one IPv6 host controls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[doc(hidden)]
 pub struct Source(IpAddr);
 
 impl Source {

@@ -18,7 +18,6 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-#[doc(hidden)]
 pub use budget::{Budget, Reservation, Source};
 pub use disk::{Disk, DiskFile};
 pub(crate) use nearby::Both;
@@ -27,7 +26,6 @@ use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::HostAddr;
 use smalti_discovery::PeerEntry;
 pub use smalti_discovery::paths::{RelayedPath, Route};
-#[doc(hidden)]
 pub use stores::{OpenStore, Stores};
 use tokio::sync::oneshot;
 pub use transport::{

@@ -10,6 +10,7 @@ use smalti_consensus::{Storage, StorageError};
 use super::{BoxFuture, Disk};
 
 /// Opens the node's durable store.
+#[doc(hidden)]
 pub trait Stores: Send + Sync + 'static {
     /// Opens the store in the data directory `directory`; makes it where there is none.
     ///
@@ -33,6 +34,7 @@ pub trait Stores: Send + Sync + 'static {
 }
 
 /// An open store, and whose it is.
+#[doc(hidden)]
 pub struct OpenStore {
     /// What is stored for the node's groups. Dropping it closes the store, which blocks.
     pub storage: Box<dyn Storage>,
