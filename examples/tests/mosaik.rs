@@ -4,7 +4,11 @@
 //! need other changes are doctests in `docs/src/mosaik.md`.
 
 #![expect(dead_code, reason = "the test is that the code compiles")]
-#![allow(unused_must_use, unused_variables, reason = "the code is unchanged")]
+#![expect(
+    unused_must_use,
+    unused_variables,
+    reason = "handling these values would change the code whose compatibility is tested"
+)]
 
 use futures_util::{SinkExt, StreamExt};
 use serde::{Deserialize, Serialize};

@@ -57,8 +57,8 @@ pub trait FromEnv: Sized {
         Self::from_vars(std::env::vars_os())
     }
 
-    /// Creates the builder from pairs of variable names and values. If a name occurs more than once,
-    /// the last value is used.
+    /// Creates the builder from pairs of variable names and values. If a name occurs more than
+    /// once, the last value is used.
     ///
     /// # Errors
     /// Fails under the same conditions as [`from_env`](Self::from_env).

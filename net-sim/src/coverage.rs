@@ -6,8 +6,9 @@ use crate::cluster::CurrentRun;
 
 /// Takes note that a run has come to a state that matters and is seldom reached: that a transfer met a failover, say.
 ///
-/// [`check`](crate::check()) and campaigns say which of the states that a simulation [names](crate::Simulation::coverage_points) no seed has reached: what
-/// never happens is not tested. Outside of a simulation it does nothing.
+/// [`check`](crate::check()) and campaigns report the [coverage
+/// points](crate::Simulation::coverage_points) that no seed has reached, because those states are
+/// untested. Outside a simulation, this function does nothing.
 ///
 /// ```
 /// # let was_retried = true;

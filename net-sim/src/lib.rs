@@ -10,7 +10,7 @@
 //! | `campaign` | scenarios over many seeds, as a program; with the feature `campaign` |
 //! | [`cluster`] | [`Simulation`]: whole nodes and applications on simulated hosts, for scenarios and users' own tests; up to some ten hosts |
 //! | [`Deployment`] | replicas of an application under a simulated orchestrator |
-//! | [`sans_io`] | [`sans_io::EventLoop`]: machines in an event loop of their own, without executor and sockets; millions of events per second, thousands of nodes |
+//! | [`sans_io`] | an event loop that runs thousands of state machines without sockets |
 //! | [`disk`] | a disk that loses and tears what is not synced, fails, fills up and rots |
 //! | [`faults`] | the one vocabulary of what goes wrong, for both levels: plans, schedules, what becomes of each packet |
 //! | [`link`] | the transport under simulated nodes: QUIC's shape without its cryptography, as a machine |
@@ -36,9 +36,6 @@
 //! [`Simulation::run_twice`] finds what was overlooked.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
-
-#[macro_use]
-mod setters;
 
 #[cfg(feature = "campaign")]
 #[cfg_attr(docsrs, doc(cfg(feature = "campaign")))]

@@ -10,6 +10,7 @@ mod machine;
 mod mutants;
 pub mod rtt;
 pub mod schema;
+mod setters;
 pub mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;

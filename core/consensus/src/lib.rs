@@ -20,7 +20,6 @@ pub mod group;
 pub mod keys;
 pub mod raft;
 mod replica;
-mod setters;
 #[cfg(feature = "testing")]
 pub mod testing;
 

@@ -129,7 +129,7 @@ pub struct IncompatibleConsumer {
     pub stream: StreamId,
     /// The consumer's node.
     pub consumer: PeerId,
-    /// Where the types differ; `remote` is the consumer's.
+    /// The schema difference. `remote` describes the consumer's type.
     pub difference: Difference,
 }
 

@@ -27,11 +27,16 @@ type Done<R> = Arc<dyn Fn(R) + Send + Sync>;
 /// Is told what has become of a job that is not done.
 type Undone<Q, E> = Arc<dyn Fn(Q, CallError<E>) + Send + Sync>;
 
-/// Hands out jobs to the nodes that serve a function. Each job goes to one worker that has room. If that worker is lost and may have begun the job, an idempotent function's job goes to another worker.
-/// Any other job is [given back](DispatcherBuilder::on_failed). The dispatcher is a [`Sink`]: sending waits while the most jobs that are allowed are under way, so busy workers slow down the sender.
+/// Distributes jobs to the nodes that serve a function. Each job is sent to one worker with free
+/// capacity. If that worker fails and may have started the job, the job is retried on another
+/// worker only if the function is idempotent. Otherwise the job is passed to the [failure
+/// callback](DispatcherBuilder::on_failed). The dispatcher is a [`Sink`] that applies backpressure
+/// when the maximum number of jobs is in flight.
 ///
-/// Jobs are in this node's memory until they are done. Closing completes when all are. A job that no worker takes is tried for 24 h, and is then [undone](DispatcherBuilder::on_failed). Where the dispatcher is dropped they go on, for as long as the node runs. Jobs that have to outlive the node
-/// belong into a [`PriorityQueue`](crate::collections::PriorityQueue).
+/// Jobs are stored in this node's memory, and closing the sink waits until all jobs have finished.
+/// A job that no worker accepts is retried for 24 h and then [fails](DispatcherBuilder::on_failed).
+/// If the dispatcher is dropped, its jobs continue until the node stops. Store jobs that must
+/// survive the node in a [`PriorityQueue`](crate::collections::PriorityQueue).
 pub struct Dispatcher<Q, R, E> {
     caller: Caller<Q, R, E>,
     done: Done<R>,

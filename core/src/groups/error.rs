@@ -144,7 +144,7 @@ pub enum CommandError<C> {
         command: C,
         /// The voter.
         peer: PeerId,
-        /// What it cannot read; `remote` is what it has.
+        /// The schema difference. `remote` describes the voter's type.
         difference: Box<schema::Difference>,
     },
     /// It is longer than 8 MiB when encoded. Not applied.

@@ -371,11 +371,12 @@ impl<M: StateMachine> Group<M> {
         result.await.unwrap_or(Err(TransferError::Stopped))
     }
 
-    /// Has a group that [has lost its quorum](GroupEvent::QuorumLost) go on from what is left, without proof
-    /// that the others are gone: in another generation, from the best log of the members that this
-    /// node has a bond with. What only the others have is lost, and where they are alive and
-    /// together a majority there are two generations. The recovered one has the higher epoch, so it
-    /// wins the [conflict](GroupStatus::conflict) if both have new writes when they meet.
+    /// Forces the recovery of a group that [has lost its quorum](GroupEvent::QuorumLost), without
+    /// proof that the other voters have failed. The group continues in a new generation, from the
+    /// most complete log among the connected members. Writes that only the other voters have are
+    /// lost. If those voters are alive and form a majority, two generations exist. The recovered
+    /// generation has the higher epoch, so it wins the [conflict](GroupStatus::conflict) if both
+    /// have new writes when they reconnect.
     ///
     /// The method returns once the request is accepted, and [`GroupEvent::Recovered`] reports the
     /// recovery. No recovery takes place if the group elects a leader first.

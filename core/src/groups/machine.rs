@@ -62,10 +62,11 @@ pub trait StateMachine: Send + 'static {
     /// What changes the state. Bytes that nest deeper than 256 levels are no command: see
     /// [`decode_bounded`](smalti_base::wire::decode_bounded).
     ///
-    /// The type may change from one version of the application to the next, while members of both are in the group. Commands
-    /// are read by the names of fields and variants, as serde reads JSON. A command that would mean less to a voter of the other
-    /// version is [refused](super::CommandError::IncompatibleSchema) before it is sent, so that new ones can be used once all voters
-    /// know them.
+    /// The type may change between versions of the application, and both versions may run in the
+    /// group at the same time. Commands are decoded by the names of their fields and variants. A
+    /// command that a voter cannot decode without losing data is
+    /// [rejected](super::CommandError::IncompatibleSchema) before it is sent, so new commands
+    /// become usable once all voters are upgraded.
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// What the caller of a command is given. It is kept, encoded, until the caller has it.
     type Output: Serialize + DeserializeOwned + Send + 'static;
@@ -93,8 +94,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The signature is not part of the group id, which is derived from the group's keys. A node
     /// whose signature differs from the group's does not form a second group. It stays offline,
-    /// reports [`Waiting::Incompatible`](super::Waiting::Incompatible), and does not restore the group's
-    /// stored state. Joining twice with one key on the same node fails with
+    /// reports [`Waiting::Incompatible`](super::Waiting::Incompatible), and does not restore the
+    /// group's stored state. Joining twice with one key on the same node fails with
     /// [`JoinError::AlreadyJoined`](super::JoinError::AlreadyJoined). Use a separate
     /// [`GroupKey`](crate::GroupKey) for each state machine.
     fn signature(&self) -> UniqueId;

@@ -60,7 +60,7 @@ pub struct GroupStatus {
     pub generation_changes: u64,
     /// The release of the rules by which the group applies its log. A new one is in force once all members run a version of Smalti that knows it.
     pub release: u16,
-    /// The peers that are waited for, where the group [has lost its quorum](super::GroupEvent::QuorumLost).
+    /// The unreachable peers, if the group [has lost its quorum](super::GroupEvent::QuorumLost).
     pub quorum_lost: Option<Arc<[PeerId]>>,
     /// The conflict between two generations of a durable group that waits for
     /// [`resolve`](super::Group::resolve). Members of the active generation report it only while

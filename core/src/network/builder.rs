@@ -255,10 +255,10 @@ impl NetworkBuilder {
     /// other anywhere. The entry lies under a key that follows from both, and is encrypted; without a [secret](Self::with_network_secret) whoever knows the name can read and
     /// write it. It has the node's addresses, and the one that the directory's nodes see, with the port that this node listens on. Default: it does not.
     ///
-    /// Nodes see each other there after some seconds, so one without bootstrap peers looks for 16 s
-    /// before it creates a group. The search has a UDP socket of its own, port 6881 where that is
-    /// free, and takes part in the directory. An entry stays there for up to two hours after its
-    /// node has gone.
+    /// Discovery through the DHT takes several seconds, so a node without bootstrap peers searches
+    /// for 16 s before it creates a group. The node participates in the DHT using a dedicated UDP
+    /// socket, on port 6881 if that port is free. An entry remains in the DHT for up to two hours
+    /// after its node has stopped.
     pub const fn with_dht(mut self) -> Self {
         self.uses_dht = true;
         self

@@ -15,8 +15,9 @@ use crate::relays::RelayMode;
 /// The settings of a node, which can be deserialized from any self-describing serde format.
 ///
 /// Pass it to [`NetworkBuilder::with_config`](super::NetworkBuilder::with_config). Every field is
-/// optional, and unknown fields are rejected. Durations are strings such as `"500ms"` or `"1m 30s"`.
-/// `Debug` hides the secrets, and the type does not implement `Serialize`, which would reveal them.
+/// optional, and unknown fields are rejected. Durations are strings such as `"500ms"` or `"1m
+/// 30s"`. `Debug` hides the secrets, and the type does not implement `Serialize`, which would
+/// reveal them.
 ///
 /// # Examples
 /// ```

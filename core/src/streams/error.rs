@@ -50,7 +50,7 @@ pub enum TrySendError<D> {
         message: D,
         /// The node of one of them.
         peer: PeerId,
-        /// Where the types differ; `remote` is the consumer's.
+        /// The schema difference. `remote` describes the consumer's type.
         difference: Arc<Difference>,
     },
     /// The queue is full: the slowest consumer has not taken what was sent before, or the disk of a durable history or a fold is 64 MiB behind.
@@ -109,7 +109,7 @@ pub enum SendError {
     IncompatibleSchema {
         /// The node of one of them.
         peer: PeerId,
-        /// Where the types differ; `remote` is the consumer's.
+        /// The schema difference. `remote` describes the consumer's type.
         difference: Arc<Difference>,
     },
     /// The message has no encoding.

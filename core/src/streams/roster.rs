@@ -306,7 +306,8 @@ pub struct SubscriptionStats {
     pub peer: PeerId,
     /// Where the subscription stands.
     pub state: SubscriptionState,
-    /// Where the two types differ, if the state is [`Incompatible`](SubscriptionState::Incompatible). `remote` is what the peer has.
+    /// The schema difference, if the state is [`Incompatible`](SubscriptionState::Incompatible).
+    /// `remote` describes the peer's type.
     pub difference: Option<Difference>,
     /// Messages received, or handed to the connection. For a consumer: over all subscriptions to this producer.
     pub messages: u64,

@@ -4,9 +4,9 @@
 //! (RFC 7250); there are no certificates, no authorities and no names. A connection carries one protocol,
 //! chosen by ALPN (RFC 7301). What limits it is in [`Tuning`].
 //!
-//! An endpoint is put together from [`EndpointParts`]. In production they come from
-//! [`QuicRuntime`](crate::backend::QuicRuntime): ring's cryptography, the system's clock and a UDP socket. A simulator
-//! gives others, and everything above them is the same.
+//! An endpoint is built from [`EndpointParts`]. In production,
+//! [`QuicRuntime`](crate::backend::QuicRuntime) provides ring's cryptography, the system clock and
+//! a UDP socket. The simulator replaces these parts and runs the same code above them.
 
 mod accept;
 mod congestion;

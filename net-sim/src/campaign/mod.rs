@@ -109,8 +109,9 @@ fn answer(
     )
 }
 
-/// The same for a program with more subcommands: `execute` does what `arguments` ask for, the name of the program first. It gives `true` where
-/// no seed failed. Gives the exit code.
+/// Runs a campaign binary that has additional subcommands, and returns its exit code. `arguments`
+/// starts with the name of the binary. `execute` runs the parsed command, and returns `true` if no
+/// seed failed.
 ///
 /// Where whoever reads `out` has gone (a broken pipe), the seeds run on in silence, so that the exit
 /// code is the same as if all had been read.
@@ -301,8 +302,8 @@ pub enum UsageError {
         /// Which.
         scenario: &'static str,
     },
-    /// It has no full depth.
-    #[error("{scenario} runs machines without nodes around them: it has no full depth")]
+    /// The scenario does not support `--full-stack`.
+    #[error("{scenario} runs only state machines and does not support --full-stack")]
     SansIo {
         /// Which.
         scenario: &'static str,

@@ -38,10 +38,10 @@ const LOG: &str = "debug";
 /// });
 /// ```
 ///
-/// The panic names the lowest seed that failed, and the command that runs it again. It says which faults, hosts and
-/// [operations](crate::operation_enabled) the failure takes: what else there was in the run is left out, as far as that can be found within 20 s. What is
-/// left is a file that replays, and a page that shows what each host did. The first seed is run twice, which finds applications that no seed can
-/// replay.
+/// The panic message contains the lowest failing seed and the command that replays it. The run is
+/// shrunk for up to 20 s to the faults, hosts and [operations](crate::operation_enabled) that the
+/// failure requires. The result is saved as a replay file and as a timeline page. The first seed
+/// runs twice, which detects nondeterministic applications.
 ///
 /// | variable of the environment | what is run |
 /// | --- | --- |

@@ -23,7 +23,8 @@ impl Pulse {
         self.0.store(millis << HOST_BITS | host, Ordering::Relaxed);
     }
 
-    /// The host that runs, and the simulated time. `None` where that is not known, as with the full stack.
+    /// The running host and the simulated time, or `None` if they are unknown, as with the full
+    /// stack.
     pub(crate) fn read(&self) -> Option<(NodeIndex, Duration)> {
         let pulse = self.0.load(Ordering::Relaxed);
         let host = u32::try_from(pulse % (1 << HOST_BITS))

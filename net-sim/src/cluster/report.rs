@@ -25,7 +25,7 @@ pub struct Report {
     /// How much each of the faults has touched: packets, calls of a disk, tasks that were held up. Zero for what did nothing, such as a partition under which
     /// nobody spoke, and for what only ends another.
     pub effects: Vec<u64>,
-    /// The operations that took place, as [`operation_enabled`](crate::operation_enabled) was asked for them.
+    /// The operations for which [`operation_enabled`](crate::operation_enabled) returned `true`.
     pub operations: Vec<Operation>,
     /// The [rare states](crate::reached()) that were reached.
     pub coverage: Coverage,

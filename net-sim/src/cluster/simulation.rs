@@ -394,7 +394,8 @@ impl Simulation {
         self
     }
 
-    /// Lets only these [operations](crate::operation_enabled) take place, such as those of an [earlier run](Report::operations), or some of them.
+    /// Enables only these [operations](crate::operation_enabled), for example a subset of the
+    /// operations of an [earlier run](Report::operations).
     #[must_use]
     pub fn only_operations(mut self, operations: BTreeSet<OperationId>) -> Self {
         self.operations = Some(operations);

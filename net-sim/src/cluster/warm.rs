@@ -10,9 +10,9 @@ use super::state::{HostState, RunState};
 use super::stores::DiskImage;
 use crate::time::{EPOCH, NodeClock, SimTime};
 
-/// The hosts of a run that has ended: their disks, the keys on those disks, and their time of day.
-/// Any number of seeds go on from it, on any thread, and none of them pays for the run again. A
-/// clone is cheap.
+/// The final state of a run's hosts: their disks, the keys on those disks, and their wall clocks.
+/// Any number of seeds can resume from this state, on any thread, without repeating the run.
+/// Cloning is cheap.
 ///
 /// The hosts have lost their power, all in the same instant. What they had made durable is there, such as a [durable](smalti_core::groups::Storage::Durable)
 /// group or collection. What they had in memory is not, since running tasks cannot be copied: applications start from their beginning.

@@ -52,15 +52,16 @@ pub struct DiskFaults {
     pub sync: (Duration, Duration),
 }
 
-setters! {
-    DiskFaults;
-    with_read_error_ppm(read_error_ppm: u32);
-    with_write_error_ppm(write_error_ppm: u32);
-    with_sync_error_ppm(sync_error_ppm: u32);
-    with_capacity_bytes(capacity_bytes: impl Into<Option<u64>>);
-    with_sector_len(sector_len: u32);
-    with_access(access: (Duration, Duration));
-    with_sync(sync: (Duration, Duration));
+impl DiskFaults {
+    smalti_base::setters! {
+        with_read_error_ppm(read_error_ppm: u32);
+        with_write_error_ppm(write_error_ppm: u32);
+        with_sync_error_ppm(sync_error_ppm: u32);
+        with_capacity_bytes(capacity_bytes: impl Into<Option<u64>>);
+        with_sector_len(sector_len: u32);
+        with_access(access: (Duration, Duration));
+        with_sync(sync: (Duration, Duration));
+    }
 }
 
 impl Default for DiskFaults {

@@ -72,15 +72,16 @@ pub struct LinkFaults {
     pub bandwidth: Option<u64>,
 }
 
-setters! {
-    LinkFaults;
-    with_latency(latency: Latency);
-    with_loss_ppm(loss_ppm: u32);
-    with_duplicate_ppm(duplicate_ppm: u32);
-    with_reorder_ppm(reorder_ppm: u32);
-    with_reorder_delay(reorder_delay: Duration);
-    with_corrupt_ppm(corrupt_ppm: u32);
-    with_bandwidth(bandwidth: impl Into<Option<u64>>);
+impl LinkFaults {
+    smalti_base::setters! {
+        with_latency(latency: Latency);
+        with_loss_ppm(loss_ppm: u32);
+        with_duplicate_ppm(duplicate_ppm: u32);
+        with_reorder_ppm(reorder_ppm: u32);
+        with_reorder_delay(reorder_delay: Duration);
+        with_corrupt_ppm(corrupt_ppm: u32);
+        with_bandwidth(bandwidth: impl Into<Option<u64>>);
+    }
 }
 
 impl LinkFaults {
@@ -109,8 +110,8 @@ pub enum Fault {
     RepairOneWay(Vec<NodeIndex>, Vec<NodeIndex>),
     /// The first nodes and the second reach each other again, however often they were cut off.
     Repair(Vec<NodeIndex>, Vec<NodeIndex>),
-    /// One [`PartitionOneWay`](Self::PartitionOneWay) of the same nodes is over: packets arrive again where no other fault
-    /// has cut the path too.
+    /// Ends one [`PartitionOneWay`](Self::PartitionOneWay) between the same nodes. Packets are
+    /// delivered again unless another fault also blocks the path.
     #[serde(rename = "EndCut")]
     EndPartitionOneWay(Vec<NodeIndex>, Vec<NodeIndex>),
     /// One [`Partition`](Self::Partition) of the same nodes is over: they reach each other again

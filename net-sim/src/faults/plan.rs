@@ -63,24 +63,25 @@ pub struct FaultPlan {
     pub spared: u32,
 }
 
-setters! {
-    FaultPlan;
-    with_links(links: LinkFaults);
-    with_partitions(partitions: impl Into<Option<Churn>>);
-    with_one_way(one_way: impl Into<Option<Churn>>);
-    with_flapping(flapping: impl Into<Option<Churn>>);
-    with_crashes(crashes: impl Into<Option<Churn>>);
-    with_blackouts(blackouts: impl Into<Option<Churn>>);
-    with_pauses(pauses: impl Into<Option<Churn>>);
-    with_slow_nodes(slow_nodes: impl Into<Option<Churn>>);
-    with_failed_syncs(failed_syncs: impl Into<Option<Churn>>);
-    with_failed_writes(failed_writes: impl Into<Option<Churn>>);
-    with_slow_disks(slow_disks: impl Into<Option<Churn>>);
-    with_full_disks(full_disks: impl Into<Option<Churn>>);
-    with_drift_ppm_max(drift_ppm_max: u32);
-    with_offset_max(offset_max: Duration);
-    with_jumps(jumps: impl Into<Option<Churn>>);
-    with_spared(spared: u32);
+impl FaultPlan {
+    smalti_base::setters! {
+        with_links(links: LinkFaults);
+        with_partitions(partitions: impl Into<Option<Churn>>);
+        with_one_way(one_way: impl Into<Option<Churn>>);
+        with_flapping(flapping: impl Into<Option<Churn>>);
+        with_crashes(crashes: impl Into<Option<Churn>>);
+        with_blackouts(blackouts: impl Into<Option<Churn>>);
+        with_pauses(pauses: impl Into<Option<Churn>>);
+        with_slow_nodes(slow_nodes: impl Into<Option<Churn>>);
+        with_failed_syncs(failed_syncs: impl Into<Option<Churn>>);
+        with_failed_writes(failed_writes: impl Into<Option<Churn>>);
+        with_slow_disks(slow_disks: impl Into<Option<Churn>>);
+        with_full_disks(full_disks: impl Into<Option<Churn>>);
+        with_drift_ppm_max(drift_ppm_max: u32);
+        with_offset_max(offset_max: Duration);
+        with_jumps(jumps: impl Into<Option<Churn>>);
+        with_spared(spared: u32);
+    }
 }
 
 /// Events of one schedule, at most: a plan whose faults come every nanosecond is cut short.

@@ -18,7 +18,8 @@
 //! let read = history.call(ClientId(2), RegisterOp::Read, at(20));
 //! history.returned(read, RegisterOutput::Value(0), at(30));
 //!
-//! let CheckResult::NotLinearizable(example) = Checker::new(Register::new(0)).check(&history) else {
+//! let result = Checker::new(Register::new(0)).check(&history);
+//! let CheckResult::NotLinearizable(example) = result else {
 //!     panic!("a read after the write gave the value of before");
 //! };
 //! assert_eq!(example.conflict.len(), 2);

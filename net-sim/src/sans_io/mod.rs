@@ -1,9 +1,9 @@
 //! The bare event loop: machines, with no executor and no sockets between them.
 //!
-//! An [`EventLoop`] holds any number of nodes, each with one [`Machine`], and an [`Environment`] that says what
-//! becomes of the machines' outputs: a message sent becomes a message received some time later, a thing to
-//! persist becomes a reply of the disk, and so on. All that is to happen waits in one queue, ordered by
-//! time and, within one nanosecond, by when it was put there. So a run is a function of its seed.
+//! An [`EventLoop`] holds any number of nodes, each with one [`Machine`]. Its [`Environment`]
+//! converts the outputs of the state machines into later inputs, such as a delivered message or a
+//! completed disk write. All events are in one queue, ordered by time and then by insertion, so the
+//! seed determines the run.
 //!
 //! [`Links`] and [`Datagrams`] are the networks that environments are made with.
 //!

@@ -79,8 +79,7 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
     /// second of its time, the 10 million of the default otherwise. A run in which machines set each other
     /// off without end then ends, and with words, where it would go on for hours of the processor.
     ///
-    /// Choose several times what the busiest second of a sound run takes, which [`EventLoop::busiest_second`]
-    /// tells.
+    /// Choose a multiple of the value that [`EventLoop::busiest_second`] returns for a correct run.
     pub const fn limit_effort(&mut self, steps: u64) {
         self.effort.limit(steps);
     }

@@ -9,7 +9,8 @@ pub(crate) use self::search::{Failed, Runner, search};
 /// Failure-Inducing Input, 2002, section 3). `fails` says whether a run still fails with what is left.
 ///
 /// ```
-/// let left = smalti_sim::shrink::minimize((0..100).collect(), |left| left.contains(&7) && left.contains(&40));
+/// let fails = |items: &[u32]| items.contains(&7) && items.contains(&40);
+/// let left = smalti_sim::shrink::minimize((0..100).collect(), fails);
 /// assert_eq!(left, [7, 40]);
 /// ```
 pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {

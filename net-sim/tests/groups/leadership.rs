@@ -10,8 +10,7 @@ use smalti_core::Network;
 use smalti_core::groups::{
     CommandError, Consistency, Group, LeadershipPreference, OperationRefused, TransferError,
 };
-use smalti_sim::{AppResult, Simulation};
-use tokio::time::sleep;
+use smalti_sim::{AppResult, Simulation, sleep};
 
 use crate::journal::{Journal, Line, join};
 

@@ -7,8 +7,7 @@ use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::groups::{GroupCredentials, LeadershipPreference, Operation, Storage};
 use smalti_core::leases::Leases;
-use smalti_sim::{AppResult, Control, Simulation};
-use tokio::time::sleep;
+use smalti_sim::{AppResult, Control, Simulation, sleep};
 
 use crate::log::{capture, warnings};
 

@@ -1,4 +1,4 @@
-//! The ids and options of `stream!`, `function!` and `collection!`, and the accessors of collections.
+//! Tests the declaration macros and the accessors of collections.
 
 use std::future::pending;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! `streams-crowd`: five hundred consumers of one producer, of which one takes nothing: it is dropped for it, and the
-//! others miss nothing. With the full stack forty consumers share a few connections, which are too narrow for all of them at once.
+//! `streams-crowd`: one producer has 500 consumers, one of which never reads. The producer
+//! disconnects that consumer, and the others miss no message. With the full stack, 40 consumers
+//! share a few connections whose bandwidth cannot serve all of them simultaneously.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -41,7 +42,7 @@ const FAST_DEPTH: Size = Size {
 };
 
 /// QUIC holds more of a stream, and is slow where packets overtake each other.
-const FULL_DEPTH: Size = Size {
+const FULL_STACK: Size = Size {
     hosts: Nodes {
         default: HOSTS.min,
         ..HOSTS
@@ -85,7 +86,7 @@ impl Scenario for Crowd {
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let size = match options.full_stack {
-            true => FULL_DEPTH,
+            true => FULL_STACK,
             false => FAST_DEPTH,
         };
         let hosts = options.nodes(size.hosts) as usize - 1;

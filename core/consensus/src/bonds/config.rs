@@ -82,7 +82,7 @@ pub enum ConfigError {
 }
 
 impl Config {
-    crate::setters::setters! {
+    smalti_base::setters! {
         with_heartbeat_interval(heartbeat_interval: Duration);
         with_heartbeat_jitter(heartbeat_jitter: Duration);
         with_max_missed_heartbeats(max_missed_heartbeats: u32);

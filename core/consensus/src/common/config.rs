@@ -168,7 +168,7 @@ impl Default for Config {
 const HEARTBEATS_MISSED: u32 = 4;
 
 impl Config {
-    crate::setters::setters! {
+    smalti_base::setters! {
         with_heartbeat_interval(heartbeat_interval: Duration);
         with_heartbeat_jitter(heartbeat_jitter: Duration);
         with_max_missed_heartbeats(max_missed_heartbeats: u32);
@@ -189,7 +189,7 @@ impl Config {
         with_recover_after(recover_after: Duration);
     }
 
-    /// Sets the storage class, which applications select with `with_storage` on the group's builder.
+    /// Sets the storage class. Applications call `with_storage` on the group's builder instead.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_storage(mut self, storage: StorageClass) -> Self {

@@ -34,7 +34,8 @@ pub(super) struct Tombstone {
 }
 
 impl Prover {
-    /// Creates the prover of the node with the key `node`, which has `access` to the group of `key`.
+    /// Creates a prover for the group of `key`. `node` is the key that signs this node's
+    /// tombstones.
     #[must_use]
     pub fn new(key: &GroupKey, access: &WriteAccess, node: SecretKey) -> Self {
         let signer = match access {
@@ -126,7 +127,7 @@ impl Tombstones {
     }
 
     pub(super) fn generations(&self) -> impl Iterator<Item = Generation> {
-        self.0.iter().flat_map(|it| &it.generations).copied()
+        self.deletions().map(|(_, generation)| generation)
     }
 
     /// Returns each deleted generation with the author of its tombstone.

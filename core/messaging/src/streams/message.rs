@@ -136,8 +136,8 @@ pub enum SubscriptionRefusal {
     /// The node does not produce the stream (any more).
     #[error("the node does not produce this stream")]
     UnknownStream,
-    /// The two sides have different types under one stream id, and the consumer cannot read the producer's. `remote` is the other
-    /// side's.
+    /// The producer and the consumer use different types for the stream, and the consumer cannot
+    /// decode the producer's type. `remote` describes the peer's type.
     #[error("the consumer's type cannot read the producer's messages: {0}")]
     IncompatibleSchema(Difference),
     /// The producer's predicate does not accept the consumer's node.

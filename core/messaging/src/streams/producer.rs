@@ -90,7 +90,7 @@ pub enum Input {
     Differs {
         /// The consumer's node.
         peer: PeerId,
-        /// Where the types differ; `remote` is the consumer's.
+        /// The schema difference. `remote` describes the consumer's type.
         difference: Difference,
         /// Whether it can read some.
         is_readable: bool,
@@ -202,7 +202,7 @@ pub enum Event {
     SchemaDiffers {
         /// The consumer's node.
         peer: PeerId,
-        /// What it cannot read; `remote` is the consumer's.
+        /// The schema difference. `remote` describes the consumer's type.
         difference: Difference,
     },
 }

@@ -9,7 +9,8 @@ use smalti_collections::{Collection, Encode, Operations, Reply};
 
 /// Operations of one collection that are applied as one: all of them, with nothing of others between, or none.
 ///
-/// Each method gives a [`ResultIndex`] for what that operation gives, which [`Results`] are asked with.
+/// Each method returns a [`ResultIndex`], which selects the operation's output from the
+/// [`Results`].
 ///
 /// ```
 /// use smalti_core::collections::{Batch, Map};

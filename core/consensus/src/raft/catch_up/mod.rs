@@ -69,8 +69,8 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Begins to fetch from `sources`, the leader and its log from `first_retained` on being one of them. Each
-    /// comes with how far it is known to have committed; zero where nothing is known.
+    /// Starts fetching from `sources`, which include the leader, whose log starts at
+    /// `first_retained`. Each source has its known commit index, or zero if that index is unknown.
     pub(crate) fn new(
         now: Instant,
         config: &Config,

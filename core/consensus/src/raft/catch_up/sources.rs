@@ -158,7 +158,7 @@ impl Sources {
         self.pause
     }
 
-    /// Takes note that `peer` no longer has what lies below `first_retained`, and has committed `commit`.
+    /// Records that the log of `peer` starts at `first_retained` and is committed up to `commit`.
     pub(crate) fn note(&mut self, peer: PeerId, first_retained: Index, commit: Index) {
         if let Some(source) = self.sources.get_mut(&peer) {
             source.first_retained = source.first_retained.max(first_retained);

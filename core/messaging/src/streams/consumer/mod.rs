@@ -250,7 +250,7 @@ pub enum Event {
     SchemaDiffers {
         /// The producer.
         peer: PeerId,
-        /// What cannot be read; `remote` is the producer's.
+        /// The schema difference. `remote` describes the producer's type.
         difference: Difference,
     },
     /// Messages of a producer are missing: it has sent them while this consumer was not subscribed, or was too

@@ -191,8 +191,8 @@ impl LogView for Source {
 }
 
 impl Source {
-    /// The member `number` that has the entries from `first_retained` to `commit` of `truth`, and some above
-    /// that nobody else has.
+    /// Creates member `number`, whose log has the entries of `truth` from `first_retained` to
+    /// `commit`, followed by entries that no other member has.
     pub(crate) fn new(
         number: u8,
         truth: &Rc<Vec<Entry>>,

@@ -1,6 +1,7 @@
 //! Setters for configuration structs.
 
 /// Defines a chainable setter for each field. A field of type `Option<T>` is set from a `T`.
+#[macro_export]
 macro_rules! setters {
     ($($setter:ident($field:ident: $type:ty);)*) => {$(
         #[doc = concat!("Sets [`", stringify!($field), "`](Self::", stringify!($field), ").")]
@@ -11,5 +12,3 @@ macro_rules! setters {
         }
     )*};
 }
-
-pub(crate) use setters;
