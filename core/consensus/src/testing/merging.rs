@@ -82,6 +82,11 @@ impl Merging {
         self.open_at = self.open_at.max(index);
     }
 
+    /// Returns whether a committed entry has lifted `seal`.
+    fn is_reopened(&self, seal: &Seal) -> bool {
+        self.reopened.values().any(|of| *of == seal.at)
+    }
+
     /// A member has applied the seal of its generation.
     pub(super) fn seal(&mut self, seal: Seal) {
         if let Some(target) = self.targets.get(&seal.at.index) {
@@ -92,9 +97,8 @@ impl Merging {
             );
         }
         // A member that lags applies a seal late: others have gone on since, where the generation was reopened.
-        let is_reopened = self.reopened.values().any(|of| *of == seal.at);
         assert!(
-            is_reopened || self.commands <= seal.commands,
+            self.is_reopened(&seal) || self.commands <= seal.commands,
             "{seal:?}, and a member has applied {} commands there",
             self.commands
         );
@@ -119,6 +123,12 @@ impl Agreed {
 impl Ledger {
     /// Checks that sealed generations form no cycle.
     pub(super) fn somebody_stays(&self, seal: &Seal) {
+        // A lagging member can apply a seal that has since been lifted. That seal was checked when
+        // the first member applied it, and it cannot form a cycle with later seals.
+        let own = self.find(&seal.generation());
+        if own.is_some_and(|it| it.merging.is_reopened(seal)) {
+            return;
+        }
         let sealed = |of: &Generation| self.find(of)?.merging.sealed();
         let mut chain = vec![*seal];
         while let Some(next) = chain.last().and_then(|it| sealed(&it.into)) {

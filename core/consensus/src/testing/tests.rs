@@ -271,6 +271,32 @@ fn generations_that_end_for_each_other_are_found() {
     }
 }
 
+/// Seals generation 1 for 2, reopens it, and then seals 2 for 1 and 1 for `last_target`.
+fn ledger_with_a_lifted_seal(last_target: u8) -> Ledger {
+    let mut ledger = Ledger::default();
+    let first = ledger.agreed(generation(1));
+    first.merging.seal(seal(1, 2, 1));
+    first
+        .merging
+        .commit(&entry(2, 1, Payload::Reopened { seal: at(1) }));
+    for seal in [seal(2, 1, 1), seal(1, last_target, 3)] {
+        ledger.agreed(seal.generation()).merging.seal(seal);
+        ledger.somebody_stays(&seal);
+    }
+    ledger
+}
+
+#[test]
+fn lifted_seal_that_a_lagging_member_applies_forms_no_cycle() {
+    ledger_with_a_lifted_seal(3).somebody_stays(&seal(1, 2, 1));
+}
+
+#[test]
+#[should_panic(expected = "have ended for each other")]
+fn cycle_after_a_lifted_seal_is_found() {
+    ledger_with_a_lifted_seal(2);
+}
+
 #[test]
 fn a_read_has_to_show_what_was_acknowledged_before_it() {
     let mut ledger = Ledger::default();
