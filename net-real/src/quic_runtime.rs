@@ -204,7 +204,7 @@ impl Transport for QuicRuntime {
     }
 
     #[cfg(not(feature = "mdns"))]
-    fn search_mdns(&self, _: Presence) -> io::Result<Box<dyn Nearby>> {
+    fn search_mdns(&self, _: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
         // Local discovery is on by default, so the builder ignores this error and starts the node.
         let error = feature_disabled("mdns");
         tracing::warn!(%error, "local discovery is unavailable");
@@ -219,7 +219,7 @@ impl Transport for QuicRuntime {
     }
 
     #[cfg(not(feature = "dht"))]
-    fn search_dht(&self, _: Presence, _: DhtKeys) -> io::Result<Box<dyn Nearby>> {
+    fn search_dht(&self, _: Presence, _: DhtKeys) -> io::Result<Box<dyn LocalDiscovery>> {
         Err(feature_disabled("dht"))
     }
 }
