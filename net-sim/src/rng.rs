@@ -4,6 +4,7 @@
 //! So nothing shares a stream: each purpose asks for its own by label, and a node's streams are those of
 //! its own branch. All draws are in integers, so that they are the same on every machine.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
@@ -88,6 +89,17 @@ pub fn between(rng: &mut impl Rng, low: Duration, high: Duration) -> Duration {
     let (low, high) = (nanos(low), nanos(high));
     let span = high.saturating_sub(low).saturating_add(1);
     Duration::from_nanos(low + below(rng, span))
+}
+
+/// Returns a number in `range`, with each power of two about equally likely.
+pub(crate) fn log_uniform(rng: &mut impl Rng, range: RangeInclusive<u64>) -> u64 {
+    let (low, high) = range.into_inner();
+    let bits = |number: u64| u64::from(u64::BITS - number.leading_zeros());
+    let len = bits(low) + below(rng, bits(high).saturating_sub(bits(low)) + 1);
+    // The numbers of `len` bits that are in the range.
+    let least = len.checked_sub(1).map_or(0, |shift| 1_u64 << shift);
+    let (low, high) = (low.max(least), high.min(least + least.saturating_sub(1)));
+    low + below(rng, high.saturating_sub(low) + 1)
 }
 
 /// A duration that is exponential in all but detail: each further `half_life` halves the probability, and

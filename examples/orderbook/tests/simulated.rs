@@ -8,7 +8,6 @@ use orderbook::tape::Tape;
 use orderbook::trader::{self, Trading};
 use smalti::Network;
 use smalti_sim::faults::FaultPlan;
-use smalti_sim::rng::Streams;
 use smalti_sim::{AppResult, Simulation, check};
 
 const MATCHERS: [&str; 3] = ["matcher 1", "matcher 2", "matcher 3"];
@@ -37,7 +36,7 @@ async fn reads_the_tape(network: Network) -> AppResult {
 #[test]
 fn every_order_is_matched_once_while_matchers_die() {
     check(5, |seed| {
-        let links = FaultPlan::swarm(&mut Streams::new(seed).stream("plan")).links;
+        let links = FaultPlan::for_seed(seed).links;
         let mut exchange = Simulation::new(seed).faults(FaultPlan::default().with_links(links));
         for name in MATCHERS {
             exchange = exchange.service(name, matches);

@@ -324,6 +324,24 @@ impl Simulation {
         self
     }
 
+    /// Injects the faults of the [`FaultPlan::swarm`] plan that this simulation's seed selects.
+    ///
+    /// Each seed enables a different combination of packet loss, partitions, crashes, pauses and
+    /// clock errors. This replaces any plan set with [`faults`](Self::faults). To adjust the plan,
+    /// start from [`FaultPlan::for_seed`].
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::{Simulation, check};
+    ///
+    /// check(4, |seed| Simulation::new(seed).swarm_faults().host("a", |_| async { Ok(()) }));
+    /// ```
+    #[must_use]
+    pub fn swarm_faults(self) -> Self {
+        let plan = FaultPlan::for_seed(self.seed);
+        self.faults(plan)
+    }
+
     /// Until when faults of the plan come and go; by then all is well again, but for the network's
     /// loss and latency. Default: half of the run's [`duration`](Self::duration).
     #[must_use]

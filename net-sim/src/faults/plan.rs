@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Fault, FaultEvent, FaultSchedule, Latency, LinkFaults};
 use crate::NodeIndex;
-use crate::rng::{Streams, below, between, chance};
-use crate::time::SimTime;
+use crate::rng::{Streams, below, between, chance, log_uniform};
+use crate::time::{SimTime, nanos};
 
 /// Something that comes and goes: how long until it comes (on average, between a half and one and a half
 /// of `every`), and how long it lasts (likewise `lasts`).
@@ -59,6 +59,11 @@ pub struct FaultPlan {
     pub offset_max: Duration,
     /// Jumps of one node's wall clock; `lasts` is how far they go, either way.
     pub jumps: Option<Churn>,
+    /// The upper bound for prolonged faults. Zero disables them.
+    ///
+    /// One in four partitions, one-way partitions, crashes and pauses is prolonged to a duration
+    /// between its normal duration and this bound. Each order of magnitude is equally likely.
+    pub prolonged_max: Duration,
     /// The first so many nodes neither crash nor pause nor slow down, and their disks are well, for example the one that others start from.
     pub spared: u32,
 }
@@ -80,6 +85,7 @@ impl FaultPlan {
         with_drift_ppm_max(drift_ppm_max: u32);
         with_offset_max(offset_max: Duration);
         with_jumps(jumps: impl Into<Option<Churn>>);
+        with_prolonged_max(prolonged_max: Duration);
         with_spared(spared: u32);
     }
 }
@@ -87,10 +93,35 @@ impl FaultPlan {
 /// Events of one schedule, at most: a plan whose faults come every nanosecond is cut short.
 const EVENTS_MAX: usize = 100_000;
 
+/// The longest fault of a swarm plan. It exceeds Smalti's timeouts of 60 s by enough that a fair
+/// share of the prolonged faults outlasts them.
+const SWARM_PROLONGED_MAX: Duration = Duration::from_secs(90);
+
+/// The share of faults that are prolonged, in parts per million.
+const PROLONGED_PPM: u32 = 250_000;
+
 impl FaultPlan {
-    /// Draws which classes of fault are on, each with a probability of its own, and how strong. One plan
-    /// in eight has none. No plan has faults of disks, which [`add_disk_faults`](Self::add_disk_faults) draws, nor
-    /// [slow nodes](Self::add_slow_nodes), nor blackouts.
+    /// Returns the [`swarm`](Self::swarm) plan for `seed`.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti_sim::Simulation;
+    /// use smalti_sim::faults::FaultPlan;
+    ///
+    /// // The first host never crashes or pauses.
+    /// let simulation = |seed| Simulation::new(seed).faults(FaultPlan::for_seed(seed).with_spared(1));
+    /// # simulation(0);
+    /// ```
+    #[must_use]
+    pub fn for_seed(seed: u64) -> Self {
+        Self::swarm(&mut Streams::new(seed).stream("plan"))
+    }
+
+    /// Generates a plan with a random subset of the fault classes, each at a random intensity.
+    ///
+    /// One plan in eight has no faults. Partitions, crashes and pauses last from 25 ms to
+    /// [90 s](Self::prolonged_max). The plan has no blackouts, no
+    /// [disk faults](Self::add_disk_faults) and no [slow nodes](Self::add_slow_nodes).
     #[must_use]
     pub fn swarm(rng: &mut ChaCha8Rng) -> Self {
         let mut plan = Self::default();
@@ -147,6 +178,7 @@ impl FaultPlan {
         plan.crashes = on(rng).then(|| churn(rng, 20_000));
         plan.pauses = on(rng).then(|| churn(rng, 5_000));
         plan.jumps = on(rng).then(|| churn(rng, 60_000));
+        plan.prolonged_max = SWARM_PROLONGED_MAX;
         if on(rng) {
             plan.drift_ppm_max = 10_000;
         }
@@ -180,7 +212,10 @@ impl FaultPlan {
         let mut class = |label: &str, churn: &Option<Churn>, draw: &mut DrawFault<'_>| {
             if let Some(churn) = churn {
                 let mut rng = streams.stream(label);
-                come_and_go(&mut rng, churn, until, &mut events, draw);
+                // A separate stream, so that prolonging faults does not change their victims.
+                let mut durations = streams.branch("prolonged").stream(label);
+                let mut prolong = |lasts| self.prolong(&mut durations, label, lasts);
+                come_and_go(&mut rng, churn, until, &mut events, draw, &mut prolong);
             }
         };
         if nodes > 1 {
@@ -287,6 +322,20 @@ impl FaultPlan {
             events,
         }
     }
+
+    /// Returns the duration of a fault of the class `label` that normally lasts for `lasts`.
+    fn prolong(&self, rng: &mut ChaCha8Rng, label: &str, lasts: Duration) -> Duration {
+        const CLASSES: [&str; 4] = [
+            "fault/partition",
+            "fault/one way",
+            "fault/crash",
+            "fault/pause",
+        ];
+        if !CLASSES.contains(&label) || lasts >= self.prolonged_max || !chance(rng, PROLONGED_PPM) {
+            return lasts;
+        }
+        Duration::from_nanos(log_uniform(rng, nanos(lasts)..=nanos(self.prolonged_max)))
+    }
 }
 
 /// A class of fault that three plans of ten have, and that lasts up to 10 s.
@@ -333,6 +382,7 @@ fn come_and_go(
     until: SimTime,
     events: &mut Vec<FaultEvent>,
     draw: &mut DrawFault<'_>,
+    prolong: &mut dyn FnMut(Duration) -> Duration,
 ) {
     let around = |rng: &mut ChaCha8Rng, mean: Duration| between(rng, mean / 2, mean / 2 * 3);
     let mut now = SimTime::ZERO + around(rng, churn.every);
@@ -342,7 +392,7 @@ fn come_and_go(
             at: now,
             fault: begin,
         });
-        now = (now + around(rng, churn.lasts)).min(until);
+        now = (now + prolong(around(rng, churn.lasts))).min(until);
         events.extend(end.map(|fault| FaultEvent { at: now, fault }));
         now = now + around(rng, churn.every).max(Duration::from_nanos(1));
     }
@@ -416,7 +466,38 @@ mod tests {
     const MINUTE: SimTime = SimTime::from_nanos(60_000_000_000);
 
     fn swarm(seed: u64) -> FaultPlan {
-        FaultPlan::swarm(&mut Streams::new(seed).stream("plan"))
+        FaultPlan::for_seed(seed)
+    }
+
+    #[test]
+    fn swarm_faults_range_from_milliseconds_to_more_than_a_minute() {
+        let until = SimTime::from(Duration::from_secs(150));
+        let mut durations = BTreeMap::<&str, Vec<Duration>>::new();
+        for seed in 0..100 {
+            let plan = swarm(seed).with_flapping(None);
+            let mut started = BTreeMap::new();
+            for event in plan.schedule(&Streams::new(seed), 3, until).events {
+                let class = match event.fault {
+                    Fault::Pause(_) | Fault::Resume(_) => "pause",
+                    Fault::Partition(..) | Fault::EndPartition(..) => "partition",
+                    Fault::Crash(_) | Fault::CrashAfter(..) | Fault::Restart(_) => "crash",
+                    _ => continue,
+                };
+                match started.remove(class) {
+                    Some(at) => durations.entry(class).or_default().push(event.at.since(at)),
+                    None => drop(started.insert(class, event.at)),
+                }
+            }
+        }
+        assert_eq!(durations.len(), 3);
+        for (class, mut all) in durations {
+            all.sort_unstable();
+            let longest = all[all.len() - 1];
+            assert!(all[0] < Duration::from_secs(1), "{class}");
+            assert!(all[all.len() / 4] < Duration::from_secs(7), "{class}");
+            assert!(longest > Duration::from_secs(60), "{class}");
+            assert!(longest <= SWARM_PROLONGED_MAX, "{class}");
+        }
     }
 
     #[test]

@@ -12,7 +12,6 @@ use smalti_core::declare::FunctionDef;
 use smalti_core::functions::{CallError, CallRefusal, Handler, HandlerError};
 use smalti_core::{Network, function};
 use smalti_sim::faults::FaultPlan;
-use smalti_sim::rng::Streams;
 use smalti_sim::{AppResult, Simulation, check};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -209,7 +208,7 @@ async fn work(network: Network, runs: Runs) -> AppResult {
 
 /// Hosts that work crash and are cut off, and one that calls them is only cut off.
 fn simulation(seed: u64, runs: &Runs) -> Simulation {
-    let mut plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
+    let mut plan = FaultPlan::for_seed(seed);
     plan.crashes = None;
     plan.blackouts = None;
     let mut simulation = Simulation::new(seed)

@@ -12,7 +12,6 @@ use smalti_core::streams::{
     Start, TrySendError,
 };
 use smalti_sim::faults::FaultPlan;
-use smalti_sim::rng::Streams;
 use smalti_sim::{AppResult, Simulation, check};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
@@ -136,7 +135,7 @@ fn whoever_comes_late_falls_behind_or_loses_its_link_gets_all_that_is_kept() {
             }
             Ok(())
         };
-        let mut plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
+        let mut plan = FaultPlan::for_seed(seed);
         // What is kept in memory goes with it.
         plan.crashes = None;
         Simulation::new(seed)
@@ -172,7 +171,7 @@ fn a_producer_that_has_restarted_is_followed_from_its_first_message() {
                 }
             }
         };
-        let plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
+        let plan = FaultPlan::for_seed(seed);
         simulation
             .faults(plan)
             .faults_until(Duration::from_secs(15))
@@ -329,7 +328,7 @@ fn what_was_on_disk_when_a_producer_crashed_is_sent_to_all() {
                 stored = serde_json::to_string(&orders.position())?;
             }
         };
-        let plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
+        let plan = FaultPlan::for_seed(seed);
         Simulation::new(seed)
             .faults(plan)
             .faults_until(Duration::from_secs(25))
@@ -397,7 +396,7 @@ fn a_view_has_the_state_of_a_producer_whatever_happens_on_the_way() {
                 }
             }
         };
-        let plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
+        let plan = FaultPlan::for_seed(seed);
         simulation
             .faults(plan)
             .faults_until(Duration::from_secs(20))

@@ -13,7 +13,6 @@ use smalti_base::id::{PeerId, StreamId};
 use smalti_core::Network;
 use smalti_core::streams::{ConsumerEvent, Raw};
 use smalti_sim::faults::FaultPlan;
-use smalti_sim::rng::Streams;
 use smalti_sim::{AppResult, Simulation};
 
 const LAST: u64 = 300;
@@ -126,7 +125,7 @@ fn seeds() -> std::ops::Range<u64> {
 #[test]
 fn under_faults_order_is_kept_and_every_gap_is_announced() {
     for seed in seeds() {
-        let mut plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
+        let mut plan = FaultPlan::for_seed(seed);
         plan.crashes = None;
         let run = simulation(seed)
             .faults(plan)

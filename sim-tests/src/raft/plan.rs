@@ -487,7 +487,8 @@ fn draw_workload(rng: &mut ChaCha8Rng, members: u32) -> Workload {
 
 /// The classes that every run may have, in the times of this group.
 fn draw_faults(rng: &mut ChaCha8Rng, config: &Config) -> FaultPlan {
-    let mut plan = FaultPlan::swarm(rng);
+    // Durations are scaled to the election timeout below.
+    let mut plan = FaultPlan::swarm(rng).with_prolonged_max(Duration::ZERO);
     let unit = config.election_timeout;
     let churn = |rng: &mut ChaCha8Rng, of: &mut Option<Churn>| {
         if let Some(churn) = of {

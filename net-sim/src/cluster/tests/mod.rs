@@ -22,7 +22,6 @@ use super::places::first_address_of;
 use super::*;
 use crate::NodeIndex;
 use crate::faults::{FaultPlan, LinkFaults};
-use crate::rng::Streams;
 
 const ECHO: Alpn = Alpn::new("/test/echo/1");
 
@@ -134,7 +133,7 @@ pub(super) fn echo_and_insist(seed: u64, rounds: usize) -> Simulation {
 }
 
 pub(super) fn swarm(seed: u64) -> Simulation {
-    let plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
+    let plan = FaultPlan::for_seed(seed);
     echo_and_insist(seed, 30)
         .faults(plan)
         .faults_until(Duration::from_secs(20))

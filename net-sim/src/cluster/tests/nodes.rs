@@ -6,7 +6,6 @@ use smalti_core::Network;
 
 use crate::cluster::{AppResult, Cause, Simulation};
 use crate::faults::FaultPlan;
-use crate::rng::Streams;
 
 async fn sees(network: Network, others: usize) -> AppResult {
     let mut catalog = network.discovery().catalog_watch();
@@ -37,7 +36,7 @@ fn nodes_find_each_other_the_same_way_each_time() {
 #[test]
 fn nodes_find_each_other_again_after_whatever_went_wrong() {
     for seed in 0..12 {
-        let plan = FaultPlan::swarm(&mut Streams::new(seed).stream("plan"));
+        let plan = FaultPlan::for_seed(seed);
         let simulation = (0..4)
             .fold(Simulation::new(seed), |simulation, number| {
                 simulation.service(&format!("node-{number}"), |network| sees(network, 3))
