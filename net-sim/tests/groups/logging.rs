@@ -142,6 +142,31 @@ fn the_loss_and_the_return_of_the_quorum_are_logged_once() {
 }
 
 #[test]
+fn a_member_that_is_far_behind_logs_its_catch_up() {
+    let mut simulation = Simulation::new(1).duration(200 * SECOND);
+    for name in HOSTS {
+        simulation = simulation.host(name, move |network| async move {
+            if name == "c" {
+                sleep(FORMED * 3).await;
+            }
+            let prices = Map::<u64, u64>::online_writer(&network, "prices").await?;
+            for key in (0..1_100).filter(|_| name == "a") {
+                prices.insert(key, key).await?;
+            }
+            sleep(FORMED * 4).await;
+            Ok(())
+        });
+    }
+    let log = capture(tracing::Level::INFO, || {
+        simulation.run().expect("the hosts finish");
+    });
+    for line in ["catch-up started", "catch-up finished"] {
+        let line = format!("c  INFO {line} group=prices applied=");
+        assert_eq!(log.matches(&line).count(), 1, "{line} in:\n{log}");
+    }
+}
+
+#[test]
 fn a_lost_lease_is_logged() {
     let mut simulation = Simulation::new(1).duration(200 * SECOND);
     for name in HOSTS {
