@@ -10,6 +10,7 @@
 //! | `campaign` | scenarios over many seeds, as a program; with the feature `campaign` |
 //! | [`cluster`] | [`Simulation`]: whole nodes and applications on simulated hosts, for scenarios and users' own tests; up to some ten hosts |
 //! | [`Deployment`] | replicas of an application under a simulated orchestrator |
+//! | [`net`] | TCP and UDP sockets for applications, with adapters for axum, hyper and tonic |
 //! | [`sans_io`] | an event loop that runs thousands of state machines without sockets |
 //! | [`disk`] | a disk that loses and tears what is not synced, fails, fills up and rots |
 //! | [`faults`] | the one vocabulary of what goes wrong, for both levels: plans, schedules, what becomes of each packet |
@@ -26,7 +27,7 @@
 //! implements core's traits, each call going through the fence of the host's present life
 //! (`cluster/state.rs`); its transport (`cluster/transport/`) drives a [`link::Endpoint`] over a socket
 //! (`cluster/socket.rs`) on which [`faults::FaultLayer`] decides the fate of every packet. With the feature
-//! `full`, `Simulation::over_quic` puts production's QUIC endpoint in that transport's place, on turmoil's hosts
+//! `full`, `Simulation::over_quic` puts production's QUIC endpoint in that transport's place
 //! (`cluster/full/`).
 //!
 //! What an application must not do to stay replayable: read a clock or draw randomness other than its
@@ -68,6 +69,8 @@ pub mod trace;
 use std::fmt;
 
 pub use check::check;
+#[doc(inline)]
+pub use cluster::net;
 pub use cluster::{
     AppResult, Cause, Control, Deployment, DiskSnapshot, Nat, NotReady, OperationId, Orchestrator,
     Replica, Report, SimulatedTime, Simulation, SimulationError, WarmStart, operation_enabled,

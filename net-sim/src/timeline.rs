@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use smalti_base::sync::IgnorePoison;
-use tracing_subscriber::EnvFilter;
 
 use crate::cluster::Fields;
 use crate::names::Names;
@@ -49,7 +48,7 @@ pub(crate) fn write(
     let written = lines.clone();
     let log = tracing_subscriber::fmt()
         .with_timer(Fields)
-        .with_env_filter(EnvFilter::new(filter))
+        .with_env_filter(crate::cluster::log_filter(filter))
         .with_ansi(false)
         .with_writer(move || written.clone())
         .finish();

@@ -7,6 +7,7 @@
 //! | `PUT /flags/{name}` with `{"on": true, "percent": 25}` | sets it, and answers once a majority of the nodes has it on disk |
 //! | `DELETE /flags/{name}` | removes it |
 //! | `GET /changes` | server-sent events: `set` and `removed`, each with the flag's name |
+//! | `GET /readyz` | 200 if the node is ready, or 503 with the reason |
 //!
 //! Reads may lag some milliseconds behind a write that went to another node. With `?strong=true` they see every write that was answered
 //! before.
@@ -58,7 +59,13 @@ struct Reading {
 /// [`OpenError`], for example where the node has no data directory.
 pub async fn service(network: &Network) -> Result<Router, OpenError> {
     let flags = Flags::online_writer(network).await?;
+    let metrics = network.metrics().clone();
+    let readiness = async move || match metrics.read().not_ready() {
+        None => (StatusCode::OK, "ok".to_owned()),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
+    };
     Ok(Router::new()
+        .route("/readyz", get(readiness))
         .route("/flags", get(list))
         .route("/flags/{name}", get(read).put(set).delete(remove))
         .route("/changes", get(changes))

@@ -4,8 +4,6 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use axum::http::StatusCode;
-use axum::routing::get;
 use clap::Args;
 use smalti::env::FromEnv;
 use smalti::network::Config;
@@ -59,14 +57,9 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
 /// Opens the flags and then serves them, so the port is closed until the node has caught up.
 async fn serve(network: Network, port: u16) -> Result<(), Failure> {
     let service = flags::service(&network).await?;
-    let metrics = network.metrics().clone();
-    let readiness = async move || match metrics.read().not_ready() {
-        None => (StatusCode::OK, "ok".to_owned()),
-        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
-    };
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await;
     let listener = listener.map_err(|error| format!("failed to bind port {port}: {error}"))?;
-    Ok(axum::serve(listener, service.route("/readyz", get(readiness))).await?)
+    Ok(axum::serve(listener, service).await?)
 }
 
 /// Succeeds if the node on this machine is ready. The container image has no other HTTP client.

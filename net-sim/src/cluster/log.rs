@@ -37,6 +37,11 @@ impl FormatTime for SimulatedTime {
     }
 }
 
+/// Parses a filter, and hides the span that turmoil enters in every step of a host.
+pub(crate) fn log_filter(directives: &str) -> EnvFilter {
+    EnvFilter::new(format!("{directives},turmoil=off"))
+}
+
 /// A log of runs on standard error, with names in the place of ids.
 pub(crate) fn log_to_stderr(
     filter: &str,
@@ -45,7 +50,7 @@ pub(crate) fn log_to_stderr(
     let names = names.clone();
     tracing_subscriber::fmt()
         .with_timer(SimulatedTime)
-        .with_env_filter(EnvFilter::new(filter))
+        .with_env_filter(log_filter(filter))
         .with_ansi(false)
         .with_writer(move || NamedLog(names.clone()))
         .finish()

@@ -72,12 +72,17 @@ impl Drop for PanicWatch {
     }
 }
 
-/// The words of a panic, and what to do where tokio's own advice is of no use on a simulated host.
+/// Replaces the panic messages of tokio whose advice does not apply to a simulation.
 pub(super) fn with_advice(message: String) -> String {
-    match message.contains("timers are disabled") {
-        true => "tokio's timers are switched off: wait by `Network::clock`, or leave `without_tokio_timers` out".to_owned(),
-        false => message,
-    }
+    let advice = if message.contains("timers are disabled") {
+        "tokio's timers are disabled; use `Network::clock`, or remove `without_tokio_timers`"
+    } else if message.contains("IO is disabled") {
+        "real sockets, signals and processes are unavailable in a simulation; replace `tokio::net` \
+         with `smalti_sim::net`"
+    } else {
+        return message;
+    };
+    advice.to_owned()
 }
 
 /// Keeps the panic where it is the first of a run. Gives whether it is of one.

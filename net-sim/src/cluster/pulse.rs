@@ -23,8 +23,7 @@ impl Pulse {
         self.0.store(millis << HOST_BITS | host, Ordering::Relaxed);
     }
 
-    /// The running host and the simulated time, or `None` if they are unknown, as with the full
-    /// stack.
+    /// The running host and the simulated time, or `None` before the first step.
     pub(crate) fn read(&self) -> Option<(NodeIndex, Duration)> {
         let pulse = self.0.load(Ordering::Relaxed);
         let host = u32::try_from(pulse % (1 << HOST_BITS))

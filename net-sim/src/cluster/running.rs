@@ -16,9 +16,7 @@ use super::current::CurrentRun;
 use super::deployment::Order;
 use super::effects::Effects;
 use super::error::{Cause, SimulationError};
-use super::executors::{Due, Executors, OwnExecutors, Stepped};
-#[cfg(feature = "full")]
-use super::full::TurmoilHosts;
+use super::executors::Executors;
 use super::operations::Operations;
 use super::panics::{PanicReport, PanicWatch, with_advice};
 use super::places::Places;
@@ -46,7 +44,7 @@ const STEP_MIN: Duration = Duration::from_millis(2);
 pub(super) struct Running<'a> {
     simulation: &'a Simulation,
     run: Run,
-    executors: Box<dyn Executors>,
+    executors: Executors,
     /// The longest step that the network allows.
     stride: Duration,
     script: Option<LocalFuture<()>>,
@@ -69,10 +67,12 @@ impl<'a> Running<'a> {
         let streams = Streams::new(simulation.seed);
         let hosts = u32::try_from(simulation.hosts.len()).unwrap_or(u32::MAX);
         let until = simulation.faults_until.unwrap_or(simulation.duration / 2);
-        let schedule = simulation
-            .schedule
-            .clone()
-            .unwrap_or_else(|| simulation.plan.schedule(&streams, hosts, until.into()));
+        let schedule = simulation.schedule.clone().unwrap_or_else(|| {
+            let mut schedule = simulation.plan.schedule(&streams, hosts, until.into());
+            let events = &mut schedule.events;
+            events.retain(|event| !simulation.restarts_client(&event.fault));
+            schedule
+        });
         let mut trace = Trace::new();
         trace.record_lines(recorded);
         let mut host_states: Vec<_> = simulation
@@ -96,7 +96,9 @@ impl<'a> Running<'a> {
         }
         let run = Run::new(RunState {
             now: SimTime::ZERO,
+            step: STEP_MAX,
             stepped_at: None,
+            fabric: None,
             wire: Wire::default(),
             places: Places::default(),
             faults: FaultLayer::new(&streams, LinkFaults::default()),
@@ -124,7 +126,7 @@ impl<'a> Running<'a> {
             points: BTreeMap::new(),
             is_over: false,
         });
-        let mut executors = executors(simulation, &run);
+        let mut executors = Executors::new(simulation, &run);
         for (node, host) in (0..).map(NodeIndex).zip(&simulation.hosts) {
             if let Some(settings) = &host.deployment {
                 run.lock().add_replica(node, settings);
@@ -238,13 +240,16 @@ impl<'a> Running<'a> {
                 running: self.still_running(),
             });
         }
-        let step = self.time_to_next_fault(now).min(self.stride);
-        let stepped = std::panic::catch_unwind(AssertUnwindSafe(|| self.executors.step(step)));
+        let next_fault = self.time_to_next_fault(now);
+        let step = AssertUnwindSafe(|| self.executors.step(self.stride, next_fault));
+        let stepped = std::panic::catch_unwind(step);
         self.failure()?;
         let Ok(step) = stepped else {
             return Err(Cause::Setup("an executor has panicked".to_owned()));
         };
-        self.run.lock().now = now + step;
+        let mut state = self.run.lock();
+        state.now = now + step;
+        state.exchange_packets();
         Ok(false)
     }
 
@@ -359,15 +364,7 @@ impl<'a> Running<'a> {
                 let host = state.host_mut(node);
                 host.paused = !host.fenced;
             }
-            Fault::Resume(node) => {
-                let waiting = {
-                    let mut state = self.run.lock();
-                    let host = state.host_mut(node);
-                    host.paused = false;
-                    std::mem::take(&mut host.waiting_for_resume)
-                };
-                waiting.into_iter().for_each(Waker::wake);
-            }
+            Fault::Resume(node) => self.run.lock().host_mut(node).paused = false,
             Fault::SlowNode(node, cost) => self.run.lock().host_mut(node).processor.slow_down(cost),
             Fault::Drift(node, ppm) => self.run.lock().host_mut(node).clock.set_drift(now, ppm),
             Fault::Jump(node, micros) => self.run.lock().host_mut(node).clock.jump(micros),
@@ -439,7 +436,6 @@ impl<'a> Running<'a> {
             let host = state.host_mut(node);
             host.paused = false;
             host.finished = false;
-            host.waiting_for_resume.clear();
             host.processor.clear();
             !std::mem::replace(&mut host.fenced, true)
         };
@@ -471,20 +467,6 @@ fn unheard(something: impl FnOnce()) {
 /// The longest step, in whole milliseconds, where a packet takes so long at least.
 fn stride(least_latency: Duration) -> Duration {
     whole_millis(least_latency.clamp(STEP_MIN, STEP_MAX))
-}
-
-/// What the hosts of a simulation run on.
-fn executors(simulation: &Simulation, run: &Run) -> Box<dyn Executors> {
-    let apps = simulation.hosts.iter().map(|host| host.app.clone());
-    #[cfg(feature = "full")]
-    if simulation.over_quic {
-        return Box::new(TurmoilHosts::new(run, simulation.seed, apps));
-    }
-    let pulse = simulation.pulse.clone();
-    match simulation.has_tokio_timers {
-        true => Box::new(OwnExecutors::<Stepped>::new(run, pulse, apps)),
-        false => Box::new(OwnExecutors::<Due>::new(run, pulse, apps)),
-    }
 }
 
 /// One life of a host. It never ends by itself: what the application has left behind runs on.

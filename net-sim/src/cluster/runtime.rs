@@ -230,7 +230,7 @@ impl Transport for SimRuntime {
     }
 }
 
-/// A task of a host: it stands still while the host is paused, and for good once it has crashed. On a slow host it waits for its turn.
+/// A task of a host. The task never runs after a crash, and waits for its turn on a slow host.
 pub(super) struct HostTask<F> {
     run: Run,
     life: Life,
@@ -268,11 +268,6 @@ impl<F: Future + Unpin> Future for HostTask<F> {
             let now = state.sim_time(*life);
             let host = state.host_mut(life.node);
             if !host.may_poll(now) {
-                return Poll::Pending;
-            }
-            if host.paused {
-                host.waiting_for_resume.push(cx.waker().clone());
-                state.effects.held_up(life.node);
                 return Poll::Pending;
             }
             if host.processor.is_slow() && turn.is_none() {

@@ -24,7 +24,7 @@ use super::pulse::Pulse;
 use super::report::Report;
 use super::running::Running;
 use super::warm::WarmStart;
-use crate::faults::{FaultPlan, FaultSchedule};
+use crate::faults::{Fault, FaultPlan, FaultSchedule};
 use crate::names::Names;
 use crate::reduced::Reduced;
 use crate::rng::Streams;
@@ -62,6 +62,8 @@ pub(super) struct Host {
     pub(super) awaited: bool,
     /// Other hosts list this host by its node id, so its key must not change.
     pub(super) is_listed: bool,
+    /// The host has no node, and fault plans do not crash it.
+    pub(super) is_client: bool,
     /// Set if the host belongs to a deployment.
     pub(super) deployment: Option<Arc<Settings>>,
     pub(super) app: App,
@@ -296,6 +298,36 @@ impl Simulation {
         self.add_network_host(name, false, configure, app)
     }
 
+    /// Adds a host without a Smalti node, which reaches services through [sockets](crate::net).
+    ///
+    /// The run waits for `app` to return `Ok`. A [fault plan](Self::faults) partitions and pauses a
+    /// client but never crashes one, because a client usually holds the expectations of the test.
+    /// A [script](Control::crash) can crash a client.
+    #[must_use]
+    pub fn client<F>(mut self, name: &str, app: impl Fn() -> F + 'static) -> Self
+    where
+        F: Future<Output = AppResult> + 'static,
+    {
+        self.hosts.push(Host {
+            name: name.into(),
+            awaited: true,
+            is_listed: false,
+            is_client: true,
+            deployment: None,
+            app: Rc::new(move |_, _| Box::pin(app())),
+        });
+        self
+    }
+
+    /// Returns whether the fault crashes or restarts a [client](Self::client).
+    pub(super) fn restarts_client(&self, fault: &Fault) -> bool {
+        let (Fault::Crash(node) | Fault::CrashAfter(node, _) | Fault::Restart(node)) = fault else {
+            return false;
+        };
+        let host = self.hosts.get(node.0 as usize);
+        host.is_some_and(|host| host.is_client)
+    }
+
     /// Adds a host without a node: `app` is given the bare runtime, to test what is built on it.
     #[must_use]
     pub fn host_on_runtime<F>(
@@ -311,6 +343,7 @@ impl Simulation {
             name: name.into(),
             awaited: true,
             is_listed: false,
+            is_client: false,
             deployment: None,
             app,
         });
@@ -539,7 +572,8 @@ impl Simulation {
     {
         let key = self.secret_key(name);
         let place = u32::try_from(self.hosts.len()).expect("there are fewer hosts than addresses");
-        let first = self.hosts.iter_mut().find(|host| host.deployment.is_none());
+        let is_node = |host: &&mut Host| host.deployment.is_none() && !host.is_client;
+        let first = self.hosts.iter_mut().find(is_node);
         let first = first.filter(|_| !self.are_near).map(|first| {
             first.is_listed = true;
             first.name.clone()
@@ -576,6 +610,7 @@ impl Simulation {
             name: name.into(),
             awaited,
             is_listed: false,
+            is_client: false,
             deployment: None,
             app,
         });

@@ -8,6 +8,8 @@ use smalti_base::time::Instant;
 use smalti_core::runtime::BindError;
 
 use super::state::{Life, Run, RunState};
+use crate::NodeIndex;
+use crate::faults::Copies;
 use crate::time::SimTime;
 use crate::trace::{EventKind, TraceHasher};
 
@@ -56,44 +58,17 @@ impl Socket {
     pub(super) fn send(&self, to: SocketAddr, bytes: Bytes) {
         let readers = {
             let mut state = self.run.lock();
-            let Some(target) = state.places.host_at(to.ip(), state.hosts.len()) else {
-                return;
-            };
-            if !state.is_live(self.life) {
-                return;
-            }
-            let (now, node) = (state.sim_time(self.life), self.life.node);
-            state.host_mut(node).bytes_sent += bytes.len() as u64;
-            let copies = state.faults.packet(now, node, target, bytes.len());
-            let kind = match copies.first {
-                Some(_) => EventKind::PacketSent,
-                None => EventKind::PacketLost,
-            };
-            if copies.first.is_none() || copies.second.is_some() || copies.corrupt.is_some() {
-                let RunState {
-                    effects, faults, ..
-                } = &mut *state;
-                effects.packet(node, target, faults);
-            }
             let digest = digest_of(&bytes, to);
-            let describe = || format!("to {target}, {} bytes, {copies:?}", bytes.len());
-            state.trace.record(now, node, kind, digest, describe);
+            let Some(route) = state.route(self.life, self.port, to, bytes.len(), digest) else {
+                return;
+            };
+            let (now, copies) = (state.sim_time(self.life), route.copies);
             let packet = match copies.corrupt {
                 Some(change) => changed(&bytes, change),
                 None => bytes,
             };
-            let mut from = SocketAddr::new(state.places.address_of(node), self.port);
-            if let Some(router) = state.routers.get_mut(&node) {
-                from.set_port(router.send(from.port(), to));
-            }
-            let port = match state.routers.get(&target) {
-                Some(router) => router.receive(to.port(), from),
-                None => Some(to.port()),
-            };
-            let Some(port) = port else {
-                return;
-            };
-            let mut send = |at, packet| state.wire.send(now, (target, port), at, (from, packet));
+            let port = (route.target, route.port);
+            let mut send = |at, packet| state.wire.send(now, port, at, (route.from, packet));
             let second = copies.second.and_then(|at| send(at, packet.clone()));
             [copies.first.and_then(|at| send(at, packet)), second]
         };
@@ -123,6 +98,60 @@ impl Socket {
         };
         let (port, now) = ((self.life.node, self.port), state.sim_time(self.life));
         state.wire.poll_arrival(cx, port, now, deadline)
+    }
+}
+
+/// The path of a packet after address translation, and its fate in the fault layer.
+pub(super) struct Route {
+    /// The source address that the receiver sees.
+    pub(super) from: SocketAddr,
+    pub(super) target: NodeIndex,
+    pub(super) port: u16,
+    pub(super) copies: Copies,
+}
+
+impl RunState {
+    /// Passes a packet of `len` bytes through the fault layer and the NATs, and traces it.
+    ///
+    /// Returns `None` if the sender has crashed, no host has the address, or a NAT drops the packet.
+    pub(super) fn route(
+        &mut self,
+        sender: Life,
+        port: u16,
+        to: SocketAddr,
+        len: usize,
+        digest: u64,
+    ) -> Option<Route> {
+        let target = self.places.host_at(to.ip(), self.hosts.len())?;
+        if !self.is_live(sender) {
+            return None;
+        }
+        let (now, node) = (self.sim_time(sender), sender.node);
+        self.host_mut(node).bytes_sent += len as u64;
+        let copies = self.faults.packet(now, node, target, len);
+        let kind = match copies.first {
+            Some(_) => EventKind::PacketSent,
+            None => EventKind::PacketLost,
+        };
+        if copies.first.is_none() || copies.second.is_some() || copies.corrupt.is_some() {
+            self.effects.packet(node, target, &self.faults);
+        }
+        let describe = || format!("to {target}, {len} bytes, {copies:?}");
+        self.trace.record(now, node, kind, digest, describe);
+        let mut from = SocketAddr::new(self.places.address_of(node), port);
+        if let Some(router) = self.routers.get_mut(&node) {
+            from.set_port(router.send(port, to));
+        }
+        let port = match self.routers.get(&target) {
+            Some(router) => router.receive(to.port(), from)?,
+            None => to.port(),
+        };
+        Some(Route {
+            from,
+            target,
+            port,
+            copies,
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::Waker;
+use std::time::Duration;
 
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
@@ -13,6 +13,7 @@ use super::deployment::{Fleet, Order, ReplicaState};
 use super::effects::Effects;
 use super::nat::Router;
 use super::nearby::Shown;
+use super::net::Fabric;
 use super::operations::Operations;
 use super::places::Places;
 use super::points::Point;
@@ -34,10 +35,14 @@ pub(crate) struct Run(Arc<Mutex<RunState>>);
 pub(crate) struct RunState {
     /// The beginning of the present step.
     pub(super) now: SimTime,
+    /// The length of the current step.
+    pub(super) step: Duration,
     /// When the running host's step began, by the clock of its executor. None while no host runs.
     pub(super) stepped_at: Option<Reading>,
     pub(super) streams: Streams,
     pub(super) wire: Wire,
+    /// The sockets of the applications, once one of them has used a socket.
+    pub(super) fabric: Option<Fabric>,
     pub(super) places: Places,
     pub(super) faults: FaultLayer,
     pub(super) trace: Trace,
@@ -87,7 +92,6 @@ pub(super) struct HostState {
     /// Set if the host belongs to a deployment.
     pub(super) replica: Option<ReplicaState>,
     pub(super) paused: bool,
-    pub(super) waiting_for_resume: Vec<Waker>,
     pub(super) processor: Processor,
     pub(super) clock: NodeClock,
     pub(super) disk: HostDisk,
@@ -139,7 +143,6 @@ impl HostState {
             retains_key: false,
             replica: None,
             paused: false,
-            waiting_for_resume: Vec::new(),
             processor: Processor::default(),
             clock: NodeClock::new(),
             executor: None,
@@ -187,6 +190,12 @@ impl RunState {
         u32::try_from(place).ok().map(NodeIndex)
     }
 
+    /// Returns the latest boot of a host.
+    pub(super) fn life_of(&self, node: NodeIndex) -> Life {
+        let life = self.host(node).life;
+        Life { node, life }
+    }
+
     /// Whether what `life` of the host does takes effect.
     pub(super) fn is_live(&self, life: Life) -> bool {
         let host = self.host(life.node);
@@ -209,10 +218,6 @@ impl RunState {
         }
         if let Some(began) = self.stepped_at {
             return self.now + began.elapsed();
-        }
-        #[cfg(feature = "full")]
-        if let Some(elapsed) = turmoil::sim_elapsed() {
-            return SimTime::from(elapsed).max(self.now);
         }
         self.now
     }
@@ -277,7 +282,7 @@ impl RunState {
 }
 
 /// One life of one host: from its start to its crash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Life {
     pub(super) node: NodeIndex,
     pub(super) life: u32,

@@ -31,7 +31,7 @@ pub(crate) fn capture(level: tracing::Level, run: impl FnOnce()) -> String {
     let buffer = Buffer::default();
     let writer = buffer.clone();
     let subscriber = tracing_subscriber::fmt()
-        .with_max_level(level)
+        .with_env_filter(format!("{level},turmoil=off"))
         .with_timer(smalti_sim::SimulatedTime)
         .with_target(false)
         .with_ansi(false)

@@ -15,6 +15,7 @@ mod nearby;
 mod own_entry;
 mod peer_selection;
 mod restarts;
+mod sockets;
 mod stalled_peers;
 mod stream_close;
 mod stream_history;

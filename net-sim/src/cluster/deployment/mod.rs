@@ -240,6 +240,7 @@ impl Simulation {
                 name: format!("{}-{ordinal}", settings.name).into(),
                 awaited: false,
                 is_listed: false,
+                is_client: false,
                 deployment: Some(settings.clone()),
                 app: Rc::new(move |runtime, _| {
                     Box::pin(replica::run(deployment.clone(), network, node, runtime))

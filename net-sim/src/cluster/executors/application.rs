@@ -10,7 +10,7 @@ use smalti_base::sync::IgnorePoison;
 use tokio::task::LocalSet;
 
 /// Most steps of a host have nothing for these tasks, and to look at them takes longer than all else. So they are polled only once woken.
-pub(in crate::cluster) struct Application {
+pub(super) struct Application {
     tasks: LocalSet,
     pub(super) woken: Arc<Signal>,
 }

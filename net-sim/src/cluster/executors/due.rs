@@ -1,21 +1,20 @@
 //! An executor with timers of our own, which is run only when one of them is due or a task has been woken.
 
-use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime, RuntimeMetrics};
 
-use super::application::Signal;
-use super::{Application, Executor};
+use super::application::{Application, Signal};
+use super::{Boot, Executor, advance_clock};
 use crate::cluster::present::Present;
 use crate::cluster::state::Run;
 use crate::cluster::timers::Timers;
 use crate::time::SimTime;
 
-pub(in crate::cluster) struct Due {
+pub(super) struct Due {
     // Dropped first: it ends the tasks, also those that the application's own have left behind.
     runtime: Runtime,
     application: Application,
@@ -27,15 +26,20 @@ pub(in crate::cluster) struct Due {
     now: SimTime,
 }
 
-impl Executor for Due {
-    fn new(now: SimTime, application: Application) -> Self {
+impl Due {
+    pub(super) fn new(Boot { now, seed, main }: Boot) -> Self {
+        let application = Application::new(main);
         let idle = Signal::new();
         let parks = idle.clone();
-        // Without a driver of timers: one of tokio's panics, and is not left waiting for a host that nothing runs.
-        let runtime = Builder::new_current_thread()
-            .start_paused(true)
-            .on_thread_park(move || parks.wake_by_ref())
-            .build();
+        // The timer driver is disabled, so a tokio timer panics instead of never firing.
+        let mut builder = Builder::new_current_thread();
+        builder.start_paused(true);
+        builder.on_thread_park(move || parks.wake_by_ref());
+        #[cfg(tokio_unstable)]
+        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+        #[cfg(not(tokio_unstable))]
+        let _ = seed;
+        let runtime = builder.build();
         let runtime = runtime.expect("an executor without input and output needs nothing");
         runtime.block_on(poll_fn(|cx| {
             idle.goes_to(cx.waker());
@@ -51,7 +55,9 @@ impl Executor for Due {
             now,
         }
     }
+}
 
+impl Executor for Due {
     fn step(&mut self, _: &Run, now: SimTime, duration: Duration) {
         if self.is_woken() {
             self.run_at(now);
@@ -70,7 +76,9 @@ impl Due {
 
     /// Sets the timers off that are due by `now`, and runs the tasks until all of them wait.
     fn run_at(&mut self, now: SimTime) {
-        self.set_clock(now);
+        // Applications may read tokio's clock.
+        let passed = now.since(std::mem::replace(&mut self.now, now));
+        advance_clock(self.runtime.handle(), passed);
         let (_present, _timers) = (Present::is(now), self.timers.enter());
         self.runtime.block_on(poll_fn(|_| {
             if self.idle.take() {
@@ -80,15 +88,6 @@ impl Due {
             self.application.run();
             Poll::Pending
         }));
-    }
-
-    /// Keeps tokio's clock right, for applications that read it.
-    fn set_clock(&mut self, now: SimTime) {
-        let passed = now.since(std::mem::replace(&mut self.now, now));
-        let _context = self.runtime.enter();
-        // The first poll moves the clock. The rest is a yield.
-        let advance = pin!(tokio::time::advance(passed));
-        let _ = advance.poll(&mut Context::from_waker(Waker::noop()));
     }
 }
 

@@ -1,85 +1,133 @@
-//! The executors of the hosts: one of tokio's for each, whose clock stands still while anything can run.
+//! The executors of the hosts. Each host has a tokio runtime with a paused clock.
 //!
-//! Tokio does not tell when its next timer is due. So a host that may have such timers is run in every step ([`Stepped`]), and
-//! one that has none only when something is due ([`Due`]).
+//! Tokio does not expose the deadline of its next timer, so a host that may use tokio's timers runs
+//! in every step ([`Turmoil`]). Any other host runs only if a task is due ([`Due`]).
 
 mod application;
 mod due;
-mod stepped;
 #[cfg(test)]
 mod tests;
+mod turmoil;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::application::Application;
-pub(super) use self::due::Due;
-pub(super) use self::stepped::Stepped;
+use self::due::Due;
+use self::turmoil::Turmoil;
 use super::pulse::Pulse;
 use super::running::run_host;
-use super::simulation::App;
+use super::simulation::{App, LocalFuture, Simulation};
 use super::state::Run;
 use crate::NodeIndex;
 use crate::time::SimTime;
 
-/// Runs all hosts of a run, on one thread.
-pub(super) trait Executors {
-    /// Starts the application of a host, from its beginning.
-    fn start(&mut self, node: NodeIndex);
-
-    /// Ends all that runs on the host. Destructors run meanwhile.
-    fn stop(&mut self, node: NodeIndex);
-
-    /// Lets the hosts run one after the other, each for so long, in whole milliseconds. Gives how long they ran.
-    fn step(&mut self, duration: Duration) -> Duration;
-}
-
-/// Runs one life of one host.
-pub(super) trait Executor {
-    /// An executor that begins to run `application` at `now`.
-    fn new(now: SimTime, application: Application) -> Self;
-
-    /// Lets the host run from `now` on for so long.
+/// Runs one host from its start until it crashes.
+trait Executor {
+    /// Runs the host from `now` for `duration`.
+    ///
+    /// If the host was paused, its clock first jumps to `now`.
     fn step(&mut self, run: &Run, now: SimTime, duration: Duration);
 }
 
-/// The executors of a run, in whose hands the hosts' time is.
-pub(super) struct OwnExecutors<E> {
+/// What an executor requires to start a host.
+struct Boot {
+    now: SimTime,
+    /// Seeds `tokio::select!`, if tokio was built with `--cfg tokio_unstable`.
+    seed: u64,
+    main: LocalFuture<()>,
+}
+
+/// Runs all hosts of a simulation on one thread, one after the other.
+pub(super) struct Executors {
     run: Run,
     pulse: Arc<Pulse>,
-    hosts: Vec<(App, Option<E>)>,
+    uses_turmoil: bool,
+    /// The length of every step with turmoil, which cannot change its tick. The first step sets it.
+    tick: Option<Duration>,
+    hosts: Vec<(App, Option<Box<dyn Executor>>)>,
 }
 
-impl<E> OwnExecutors<E> {
-    pub(super) fn new(run: &Run, pulse: Arc<Pulse>, apps: impl Iterator<Item = App>) -> Self {
+impl Executors {
+    pub(super) fn new(simulation: &Simulation, run: &Run) -> Self {
+        let uses_turmoil = simulation.has_tokio_timers;
+        #[cfg(feature = "full")]
+        let uses_turmoil = uses_turmoil || simulation.over_quic;
+        let hosts = simulation.hosts.iter();
         Self {
             run: run.clone(),
-            pulse,
-            hosts: apps.map(|app| (app, None)).collect(),
+            pulse: simulation.pulse.clone(),
+            uses_turmoil,
+            tick: None,
+            hosts: hosts.map(|host| (host.app.clone(), None)).collect(),
         }
     }
-}
 
-impl<E: Executor> Executors for OwnExecutors<E> {
-    fn start(&mut self, node: NodeIndex) {
+    /// Starts the application of a host from its beginning.
+    pub(super) fn start(&mut self, node: NodeIndex) {
         let (app, executor) = &mut self.hosts[node.0 as usize];
-        let application = Application::new(run_host(self.run.clone(), node, app.clone()));
-        let now = self.run.lock().now;
-        *executor = Some(E::new(now, application));
-    }
-
-    fn stop(&mut self, node: NodeIndex) {
-        self.hosts[node.0 as usize].1 = None;
-    }
-
-    fn step(&mut self, duration: Duration) -> Duration {
-        let now = self.run.lock().now;
-        for (node, (_, executor)) in (0..).map(NodeIndex).zip(&mut self.hosts) {
-            if let Some(executor) = executor {
-                self.pulse.is_at(node, now);
-                executor.step(&self.run, now, duration);
+        let boot = {
+            let state = self.run.lock();
+            let host = state.host(node);
+            let label = format!("tokio of {} in boot {}", host.name, host.life);
+            Boot {
+                now: state.now,
+                seed: rand::Rng::next_u64(&mut state.streams.stream(&label)),
+                main: Box::pin(run_host(self.run.clone(), node, app.clone())),
             }
+        };
+        *executor = Some(match self.uses_turmoil {
+            true => Box::new(Turmoil::new(boot)),
+            false => Box::new(Due::new(boot)),
+        });
+    }
+
+    /// Drops all tasks of a host, and then its TCP connections.
+    pub(super) fn stop(&mut self, node: NodeIndex) {
+        self.run.lock().select_sockets(node);
+        self.hosts[node.0 as usize].1 = None;
+        self.run.lock().discard_connections(node);
+    }
+
+    /// Runs each host that is not paused for one step, and returns the length of that step.
+    ///
+    /// `stride` is the longest step that the network's latency permits. The step ends at the next
+    /// fault, which is due after `next_fault`, unless turmoil has fixed its length.
+    pub(super) fn step(&mut self, stride: Duration, next_fault: Duration) -> Duration {
+        let duration = match self.uses_turmoil {
+            true => *self.tick.get_or_insert(stride),
+            false => stride.min(next_fault),
+        };
+        for (node, (_, executor)) in (0..).map(NodeIndex).zip(&mut self.hosts) {
+            let Some(executor) = executor else { continue };
+            let mut state = self.run.lock();
+            if state.host(node).paused {
+                state.effects.held_up(node);
+                continue;
+            }
+            state.step = duration;
+            state.select_sockets(node);
+            let now = state.now;
+            drop(state);
+            self.pulse.is_at(node, now);
+            executor.step(&self.run, now, duration);
         }
         duration
     }
+}
+
+impl Drop for Executors {
+    fn drop(&mut self) {
+        // The destructors of sockets require the socket stacks, which are installed on this thread.
+        let nodes = (0..).map(NodeIndex).take(self.hosts.len());
+        nodes.for_each(|node| self.stop(node));
+        self.run.lock().fabric = None;
+    }
+}
+
+/// Moves the paused clock of a runtime forward without running its tasks.
+fn advance_clock(runtime: &tokio::runtime::Handle, by: Duration) {
+    let _context = runtime.enter();
+    // The first poll moves the clock. The rest of the future only yields.
+    let advance = std::pin::pin!(tokio::time::advance(by));
+    let _ = advance.poll(&mut std::task::Context::from_waker(std::task::Waker::noop()));
 }

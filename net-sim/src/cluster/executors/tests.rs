@@ -147,6 +147,39 @@ fn a_crash_ends_the_tasks_that_the_application_has_spawned() {
 }
 
 #[test]
+fn a_pause_stops_spawned_tasks_and_their_clocks_jump_on_resume() {
+    run_over_each(|| {
+        let ticks = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let noted = ticks.clone();
+        Simulation::new(1)
+            .host_on_runtime("a", move |runtime| {
+                let (noted, begun) = (noted.clone(), tokio::time::Instant::now());
+                tokio::spawn(async move {
+                    loop {
+                        sleep(millis(300)).await;
+                        let elapsed = begun.elapsed();
+                        assert_eq!(u128::from(runtime.now().as_nanos()), elapsed.as_nanos());
+                        noted.lock().unwrap().push(elapsed.as_millis());
+                    }
+                });
+                async { Ok(()) }
+            })
+            .script(move |control| {
+                let ticks = ticks.clone();
+                async move {
+                    control.sleep(millis(1_000)).await;
+                    control.pause("a");
+                    control.sleep(millis(30_000)).await;
+                    control.resume("a");
+                    control.sleep(millis(500)).await;
+                    let ticks = std::mem::take(&mut *ticks.lock().unwrap());
+                    assert_eq!(ticks, [300, 600, 900, 31_000, 31_300]);
+                }
+            })
+    });
+}
+
+#[test]
 fn runs_without_tokios_timers_come_through_faults_and_replay() {
     nodes(1, 4).without_tokio_timers().run_twice().unwrap();
     for seed in 100..130 {

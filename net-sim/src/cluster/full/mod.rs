@@ -6,7 +6,6 @@
 //! These parts exist in this crate alone: production cannot reach them.
 
 mod crypto;
-mod hosts;
 mod quinn_runtime;
 mod socket;
 #[cfg(test)]
@@ -15,7 +14,6 @@ mod tests;
 use std::sync::Arc;
 
 pub(super) use crypto::Secrets;
-pub(super) use hosts::TurmoilHosts;
 use smalti::backend::{EndpointParts, QuicEndpoint, Tuning};
 use smalti_core::runtime::{BindError, Endpoint, EndpointConfig};
 use tokio::runtime::Handle;

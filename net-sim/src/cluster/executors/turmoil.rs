@@ -1,0 +1,86 @@
+//! The default executor, which runs a host in turmoil.
+//!
+//! A `turmoil::Sim` steps all of its hosts together, so each host has its own `Sim`. A host is
+//! paused by skipping its steps. Packets bypass turmoil's network and use the fault layer.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+
+use super::{Boot, Executor, advance_clock};
+use crate::cluster::alarm::Reading;
+use crate::cluster::state::Run;
+use crate::time::SimTime;
+
+pub(super) struct Turmoil {
+    /// Present until the first step, which provides the tick that a `Sim` requires.
+    boot: Option<Boot>,
+    host: Option<Host>,
+}
+
+struct Host {
+    sim: turmoil::Sim<'static>,
+    runtime: Handle,
+    /// The end of the host's last step.
+    now: SimTime,
+    /// The same instant on the clock of `runtime`.
+    clock: Reading,
+}
+
+impl Turmoil {
+    pub(super) const fn new(boot: Boot) -> Self {
+        Self {
+            boot: Some(boot),
+            host: None,
+        }
+    }
+}
+
+impl Host {
+    fn start(boot: Boot, tick: Duration) -> Self {
+        let mut sim = turmoil::Builder::new()
+            .rng_seed(boot.seed)
+            .simulation_duration(Duration::MAX)
+            .tick_duration(tick)
+            .build();
+        let main = Cell::new(Some(boot.main));
+        let context = Rc::new(Cell::new(None));
+        let captured = context.clone();
+        sim.host("host", move || {
+            captured.set(Some((Handle::current(), Reading::now())));
+            let main = main.take().expect("a restart creates another `Sim`");
+            async move {
+                main.await;
+                Ok(())
+            }
+        });
+        let (runtime, clock) = context.take().expect("turmoil starts a host immediately");
+        Self {
+            sim,
+            runtime,
+            now: boot.now,
+            clock,
+        }
+    }
+}
+
+impl Executor for Turmoil {
+    fn step(&mut self, run: &Run, now: SimTime, tick: Duration) {
+        let host = self.host.get_or_insert_with(|| {
+            Host::start(self.boot.take().expect("the host has not started"), tick)
+        });
+        let pause = now.since(host.now);
+        if !pause.is_zero() {
+            advance_clock(&host.runtime, pause);
+            host.clock += pause;
+        }
+        run.lock().stepped_at = Some(host.clock);
+        // Turmoil returns an error only if the main task has panicked. The run fails in that case
+        // because the panic hook has recorded the panic.
+        let _ = host.sim.step();
+        run.lock().stepped_at = None;
+        (host.now, host.clock) = (now + tick, host.clock + tick);
+    }
+}
