@@ -149,7 +149,8 @@ fn a_member_that_is_far_behind_logs_its_catch_up() {
             if name == "c" {
                 sleep(FORMED * 3).await;
             }
-            let prices = Map::<u64, u64>::online_writer(&network, "prices").await?;
+            let prices = Map::<u64, u64>::builder(&network, "prices");
+            let prices = prices.online_writer().await?;
             for key in (0..1_100).filter(|_| name == "a") {
                 prices.insert(key, key).await?;
             }
