@@ -34,6 +34,7 @@ pub mod groups;
 pub mod leases;
 mod meters;
 pub mod network;
+pub mod observer;
 mod relays;
 pub mod runtime;
 mod store;
@@ -43,7 +44,6 @@ mod task;
 #[doc(hidden)]
 pub mod testing;
 pub mod tickets;
-pub mod witness;
 
 pub use bytes::Bytes;
 pub use smalti_base::id::{

@@ -94,6 +94,7 @@ type Panic = Box<dyn Any + Send>;
 /// A function that is served.
 pub(super) struct Server<Q, F> {
     tasks: Tasks,
+    function: FunctionId,
     settings: Settings,
     /// The fingerprint of its types.
     schema: Digest,
@@ -140,6 +141,7 @@ where
         let max_waiting = settings.max_waiting.min(Semaphore::MAX_PERMITS / 2);
         Arc::new(Self {
             tasks,
+            function,
             settings,
             schema: call::schema::<Q, R, E>(),
             types: Types {
@@ -364,7 +366,7 @@ where
     ) -> Result<bool, Panic> {
         let deadline = call.deadline;
         let mut replies = pin!(replies);
-        let mut inflight = Some(self.counters.start());
+        let mut inflight = Some(self.counters.start(self.function));
         let mut is_wanted = true;
         while is_wanted || self.settings.runs_to_end {
             let reply = if is_wanted {
@@ -397,7 +399,7 @@ where
             };
             let is_last = said.message != Message::Item;
             if let Some(inflight) = inflight.take_if(|_| is_last) {
-                inflight.finish(said.message != Message::NoReply);
+                inflight.finish(&said.message);
             }
             if is_wanted {
                 let until = match is_last {
@@ -476,7 +478,7 @@ where
         decided: &watch::Sender<Option<Said>>,
     ) -> Option<Panic> {
         let begun = self.now();
-        let inflight = self.counters.start();
+        let inflight = self.counters.start(self.function);
         let mut replies = pin!(self.replies(request, context));
         let reply = self.by(begun + CALL_TIME_MAX, replies.next()).await;
         let now = self.now();
@@ -487,7 +489,7 @@ where
             Some(Err(panic)) => (Said::NO_REPLY, Some(panic)),
             None => (Said::NO_REPLY, None),
         };
-        inflight.finish(outcome.message != Message::NoReply);
+        inflight.finish(&outcome.message);
         let len = outcome.len();
         decided.send_replace(Some(outcome));
         self.outcomes(|it| it.done(now, call, len));

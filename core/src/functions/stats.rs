@@ -2,7 +2,11 @@
 
 use std::sync::Mutex;
 
+use smalti_base::id::FunctionId;
 use smalti_base::sync::IgnorePoison;
+use smalti_messaging::functions::Message;
+
+use crate::observer::{Activity, Outcome, Span};
 
 /// A snapshot of the call counters of one [`Handler`](super::Handler).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,11 +59,12 @@ impl Counters {
         self.0.lock().ignore_poison().refused += 1;
     }
 
-    pub(super) fn start(&self) -> Inflight<'_> {
+    pub(super) fn start(&self, function: FunctionId) -> Inflight<'_> {
         self.0.lock().ignore_poison().inflight += 1;
         Inflight {
             counters: self,
             is_served: false,
+            span: Span::start(Activity::Serve(function)),
         }
     }
 }
@@ -68,11 +73,18 @@ impl Counters {
 pub(super) struct Inflight<'a> {
     counters: &'a Counters,
     is_served: bool,
+    span: Span,
 }
 
 impl Inflight<'_> {
-    pub(super) fn finish(mut self, is_served: bool) {
-        self.is_served = is_served;
+    /// Ends the call, whose last message to the caller is `last`.
+    pub(super) fn finish(mut self, last: &Message) {
+        self.is_served = *last != Message::NoReply;
+        self.span.end(match last {
+            Message::Failed => Outcome::Failed(&"the function returned an error"),
+            Message::NoReply => Outcome::Failed(&"no reply"),
+            _ => Outcome::Ok,
+        });
     }
 }
 

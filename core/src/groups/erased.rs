@@ -20,6 +20,7 @@ use super::bytewise::{Answer, Bytewise, Typed};
 use super::commands::Writer;
 use super::error::Stopped;
 use super::machine::StateMachine;
+use crate::observer::{self, Event};
 
 /// Why a machine cannot go on.
 type Failed = Arc<OnceLock<Stopped>>;
@@ -224,6 +225,7 @@ impl consensus::StateMachine for Erased {
     }
 
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        observer::report(Event::SnapshotRestored);
         let machine = &mut self.machine;
         let restored = guard(&self.failed, || machine.restore(chunks));
         self.look();

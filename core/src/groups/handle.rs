@@ -23,6 +23,7 @@ use super::operation::OperationRefused;
 use super::pending::{Executed, Pending, PendingMany};
 use super::query::{self, Consistency, Queried};
 use super::view::{Bonds, GroupStatus, When};
+use crate::observer::{Activity, Outcome, Span};
 use crate::task::events::Events;
 use crate::task::watched::Watched;
 
@@ -291,12 +292,19 @@ impl<M: StateMachine> Group<M> {
         query: M::Query,
         consistency: Consistency,
     ) -> Result<Queried<M::QueryResult>, QueryError> {
+        let mut observed = Span::start(Activity::Query(&self.membership.name));
         let (query, answer) = query::ask::<M>(query);
         // Where the group has stopped the query is dropped, and the answer fails.
         self.membership.tell(Event::Query { query, consistency });
         let span = tracing::debug_span!("query", group = %self.membership.name, ?consistency);
         let answer = answer.instrument(span).await;
-        answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.membership.why_stopped())))
+        let result =
+            answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.membership.why_stopped())));
+        observed.end(match &result {
+            Ok(_) => Outcome::Ok,
+            Err(error) => Outcome::Failed(error),
+        });
+        result
     }
 
     /// Changes how willing this node is to lead, for example after a failed health check.

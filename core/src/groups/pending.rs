@@ -21,6 +21,7 @@ use super::commands::{Incompatible, Writer};
 use super::error::CommandError;
 use super::machine::StateMachine;
 use super::membership::{BUDGET, Membership};
+use crate::observer::{self, Activity, Span};
 
 /// A command that is larger counts in the budget for so many bytes each time.
 pub(super) const COST_UNIT: usize = 1_024;
@@ -145,6 +146,15 @@ fn executed<C, O: DeserializeOwned>(
     }
 }
 
+/// Converts the result of a command for the simulator.
+fn observed<O, C>(result: &Result<Executed<O>, CommandError<C>>) -> observer::Outcome<'_> {
+    match result {
+        Ok(executed) => observer::Outcome::Committed(executed.version.index),
+        Err(error) if error.is_rejected() => observer::Outcome::Failed(error),
+        Err(error) => observer::Outcome::Unknown(error),
+    }
+}
+
 /// The outcome of a command that was handed over.
 #[must_use = "the outcome of a command is known only to who awaits it"]
 pub struct Pending<M: StateMachine> {
@@ -152,6 +162,7 @@ pub struct Pending<M: StateMachine> {
     /// Taken when the future completes.
     command: Option<M::Command>,
     group: Arc<Membership>,
+    span: Span,
 }
 
 impl<M: StateMachine> std::fmt::Debug for Pending<M> {
@@ -170,24 +181,28 @@ impl<M: StateMachine> Pending<M> {
         command: M::Command,
         term: Option<Term>,
     ) -> Result<Self, CommandError<M::Command>> {
-        if let Err(error) = group.begins().await {
-            return Err(error.map(|()| command));
-        }
+        let mut span = Span::start(Activity::Command(&group.name));
+        let begun = group.begins().await;
         let mut commands = group.writer.builder();
-        let cost = match encode(&command, &group.writer, &mut commands) {
+        let cost = match begun.and_then(|()| encode(&command, &group.writer, &mut commands)) {
             Ok(cost) => cost,
-            Err(error) => return Err(error.map(|()| command)),
+            Err(error) => {
+                span.end(observer::Outcome::Failed(&error));
+                return Err(error.map(|()| command));
+            }
         };
         match group.send(commands.take(), term, cost).await {
             Some(answer) => Ok(Self {
                 answer,
                 command: Some(command),
                 group: group.clone(),
+                span,
             }),
-            None => Err(CommandError::Stopped {
-                command,
-                why: group.why_stopped(),
-            }),
+            None => {
+                let why = group.why_stopped();
+                span.end(observer::Outcome::Failed(&why));
+                Err(CommandError::Stopped { command, why })
+            }
         }
     }
 }
@@ -204,6 +219,7 @@ impl<M: StateMachine> Future for Pending<M> {
                 result = self::result(&self.group, command, ended);
             }
         });
+        self.span.end(observed(&result));
         Poll::Ready(result)
     }
 }
@@ -214,6 +230,7 @@ pub struct PendingMany<M: StateMachine> {
     requests: VecDeque<Sent<M>>,
     results: Vec<ExecutedOr<M>>,
     group: Arc<Membership>,
+    span: Span,
 }
 
 impl<M: StateMachine> std::fmt::Debug for PendingMany<M> {
@@ -253,6 +270,7 @@ impl<M: StateMachine> PendingMany<M> {
         group: &Arc<Membership>,
         commands: impl IntoIterator<Item = M::Command>,
     ) -> Self {
+        let span = Span::start(Activity::Command(&group.name));
         let begun = group.begins().await;
         let commands = commands.into_iter();
         let count = commands.size_hint().0;
@@ -260,6 +278,7 @@ impl<M: StateMachine> PendingMany<M> {
             requests: VecDeque::new(),
             results: Vec::with_capacity(count),
             group: group.clone(),
+            span,
         };
         let mut request = Request {
             commands: Vec::with_capacity(count),
@@ -342,6 +361,13 @@ impl<M: StateMachine> Future for PendingMany<M> {
             let request = std::mem::take(&mut sent.request);
             this.requests.pop_front();
             this.take(request, outcomes);
+        }
+        if this.span.is_open() {
+            // A batch is reported with its first error, or else with the index of its last command.
+            let error = this.results.iter().find(|result| result.is_err());
+            let result = error.or(this.results.last());
+            this.span
+                .end(result.map_or(observer::Outcome::Ok, observed));
         }
         Poll::Ready(std::mem::take(&mut this.results))
     }

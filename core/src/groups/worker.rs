@@ -1,8 +1,8 @@
 //! Runs a group's machine on a node.
 
 mod backups;
+mod observed;
 mod validation;
-mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -40,12 +40,12 @@ use super::transfers::Transfers;
 use super::view::GroupStatus;
 use super::waiting::Wait;
 use crate::meters::{GroupMeter, Leader};
+use crate::observer::{self, Span};
 use crate::store::GroupStore;
 use crate::task::timer::Timer;
 use crate::task::watched::Watched;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
-use crate::witness::witness;
 
 /// Events taken before the machine's outputs are: what they have in common, an append to each
 /// member and a write, is then made once.
@@ -123,8 +123,10 @@ pub(super) struct Worker {
     has_ended: bool,
     /// Whether the state was still waiting for validation at the end of the last turn.
     is_unvalidated: bool,
-    /// A simulator is told what this member holds once this entry is applied.
-    witness_at: Index,
+    /// The log index at which the state is next reported to the simulator.
+    next_report: Index,
+    /// Open while this member leads the group.
+    leadership: Span,
 }
 
 impl Worker {
@@ -148,7 +150,8 @@ impl Worker {
             stopped: None,
             has_ended: false,
             is_unvalidated: false,
-            witness_at: Index::ZERO,
+            next_report: Index::ZERO,
+            leadership: Span::default(),
             parts,
         }
     }
@@ -419,8 +422,8 @@ impl Worker {
         if let Some(decoders) = self.parts.machine.poll_decoders() {
             self.parts.writer.set_readers(decoders);
         }
-        if let Some(witness) = witness() {
-            self.bear_witness(witness);
+        if observer::is_observed() {
+            self.report_state();
         }
         if !self.outgoing.is_empty() {
             self.parts
@@ -446,6 +449,7 @@ impl Worker {
             let (leader, meter) = (&mut self.leader, &self.parts.meter);
             leader.update(now, status.leader.is_some(), meter);
             self.log.status(&self.shown, &status);
+            self.report_status(&status);
             if status.quorum_lost != self.shown.quorum_lost {
                 // They may have left the group for good, which each of them can say, or be named in the
                 // catalog as members no longer for another reason.
@@ -652,6 +656,7 @@ impl Worker {
             why => why,
         };
         self.log.stopped(&why);
+        self.leadership.end(observer::Outcome::Ok);
         if !matches!(why, Stopped::Storage(_)) {
             // The store completes the submitted writes before it closes.
             for event in self.parts.machine.take_held_events(self.written) {

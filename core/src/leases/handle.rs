@@ -17,6 +17,7 @@ use crate::Network;
 use crate::collections::kinds::Map;
 use crate::collections::{CollectionConfig, MapWriter, OpenError, WriteError};
 use crate::groups::{CommandError, Stopped};
+use crate::observer::{self, Event};
 use crate::task::Tasks;
 use crate::task::clock::Clock;
 
@@ -312,6 +313,9 @@ async fn expire<K: Key, V: Value>(map: MapWriter<K, Slot<V>>, clock: Clock) {
                 let mut batch = map.batch();
                 for (key, slot) in expiry.given_up(clock.now(), leads) {
                     let freed = slot.value.is_some().then(|| slot.clone().freed());
+                    if freed.is_some() {
+                        observer::report(Event::LeaseExpired(map.id()));
+                    }
                     batch.compare_exchange(key, Some(slot), freed);
                 }
                 if !batch.is_empty() && let Err(error) = map.commit(batch).await {

@@ -9,6 +9,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::slot::Slot;
 use crate::collections::MapWriter;
+use crate::observer::{Activity, Outcome, Span};
 use crate::task::clock::Clock;
 use crate::watch;
 
@@ -136,10 +137,13 @@ impl<K: Key, V: Value> Keeper<K, V> {
     }
 
     pub(super) async fn run(mut self) {
+        let mut span = Span::start(Activity::Lease(self.map.id()));
         let end = self.renew().await;
         if end == State::Released {
+            span.end(Outcome::Ok);
             self.free().await;
         } else {
+            span.end(Outcome::Failed(&"lost"));
             let (leases, token) = (self.map.id().label(), self.slot.token);
             tracing::warn!(%leases, token, "lease lost");
         }

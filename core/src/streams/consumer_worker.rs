@@ -25,6 +25,7 @@ use super::subscription::{Event, Subscription};
 use crate::connections::Connections;
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
+use crate::observer;
 use crate::runtime::Clock;
 use crate::task::Tasks;
 use crate::task::driver::{Host, drive};
@@ -253,8 +254,10 @@ impl Host for Worker {
                 });
             }
             Output::Event(event) => {
+                let stream = self.subscribe.stream;
                 match &event {
                     machine::Event::Subscribed { peer } => {
+                        observer::report(observer::Event::Subscribed(stream, *peer));
                         self.since
                             .insert(*peer, Clock::now(&**self.tasks.runtime()));
                     }
@@ -262,16 +265,17 @@ impl Host for Worker {
                         self.since.remove(peer);
                     }
                     machine::Event::Lagged { peer, messages } => {
+                        observer::report(observer::Event::MessagesMissed(stream));
                         self.counters(*peer).miss(*messages);
                     }
                     machine::Event::HistoryLost { peer } => tracing::info!(
-                        stream = %self.subscribe.stream.label(),
+                        stream = %stream.label(),
                         peer = %peer.short(),
                         "producer no longer has the consumer's position; messages may be missing"
                     ),
                     _ => {}
                 }
-                tracing::debug!(stream = %self.subscribe.stream.short(), ?event, "consumer");
+                tracing::debug!(stream = %stream.short(), ?event, "consumer");
                 // Fails only where nobody listens.
                 let _ = self.notices.send(event);
             }

@@ -33,6 +33,7 @@ use super::undelivered::UndeliveredSink;
 use super::{producer_worker, undelivered};
 use crate::discovery::{Error as DiscoveryError, PeerPredicate};
 use crate::meters::Direction;
+use crate::observer;
 use crate::runtime::Clock;
 use crate::task::events::{BACKLOG, Events};
 use crate::task::stopped::Stopped;
@@ -148,6 +149,9 @@ impl<D: Datum> Producer<D> {
         } else {
             0
         };
+        if matches!(sent, Poll::Ready(Ok(()))) {
+            observer::report(observer::Event::Sent(self.core.stream));
+        }
         sent.map_err(|error| SendError::of(error, || self.why_closed()))
     }
 
@@ -155,7 +159,9 @@ impl<D: Datum> Producer<D> {
         let runtime = &self.core.runtime;
         self.core
             .fanout
-            .push(message, force, || Clock::wall(&**runtime))
+            .push(message, force, || Clock::wall(&**runtime))?;
+        observer::report(observer::Event::Sent(self.core.stream));
+        Ok(())
     }
 }
 

@@ -1,5 +1,6 @@
 //! Runs a simulation for many seeds, as one test.
 
+mod coverage;
 mod failure;
 mod plan;
 mod progress;
@@ -10,6 +11,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub(crate) use self::coverage::Milestone;
+use self::coverage::Milestones;
 use self::failure::{Test, explain, folder};
 use self::plan::Plan;
 use self::progress::Progress;
@@ -42,6 +45,10 @@ const LOG: &str = "debug";
 /// shrunk for up to 20 s to the faults, hosts and [operations](crate::operation_enabled) that the
 /// failure requires. The result is saved as a replay file and as a timeline page. The first seed
 /// runs twice, which detects nondeterministic applications.
+///
+/// If all seeds pass, a coverage summary is printed to standard error, even if the test's output is
+/// captured. For each feature that the application used, the summary names the important events
+/// that no seed caused, such as a failover, a snapshot restore or a lease expiry.
 ///
 /// | variable of the environment | what is run |
 /// | --- | --- |
@@ -94,6 +101,7 @@ struct Summary {
     failed: Option<(u64, SimulationError)>,
     /// Statistics of the seeds that passed.
     totals: Totals,
+    milestones: Milestones,
 }
 
 impl Summary {
@@ -101,6 +109,7 @@ impl Summary {
         match result {
             Ok(report) => {
                 self.passed += 1;
+                self.milestones.add(&report.milestones);
                 self.totals
                     .add(&report.coverage, &report.faults, &report.effects);
             }
@@ -116,8 +125,13 @@ impl Summary {
         }
     }
 
-    /// Prints a warning if most faults had no effect, and for each state that no seed reached.
+    /// Prints the coverage summary, and warns of ineffective faults and unreached coverage points.
     fn warn_of_gaps(&self, name: &str) {
+        if self.failed.is_none()
+            && let Some(summary) = self.milestones.summary(name, self.passed)
+        {
+            tell(&summary);
+        }
         let (faults, idle) = (self.totals.faults, self.totals.idle_faults);
         if idle * 2 > faults {
             tell(&format!(

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use smalti_base::id::{Digest, GroupId};
-use smalti_core::witness::Held;
+use smalti_core::observer::ReplicaState;
 
-use super::current::CurrentRun;
 use crate::NodeIndex;
 
 /// So many states are kept in mind. Members that are further behind are not compared.
@@ -31,7 +30,8 @@ pub(super) struct Difference {
 }
 
 impl Agreement {
-    fn hold(&mut self, node: NodeIndex, held: &Held) {
+    /// Compares the state of `node` with that of the first member that applied the same entry.
+    pub(super) fn compare(&mut self, node: NodeIndex, held: &ReplicaState) {
         let entry = held.version.index.0;
         let place = (held.group, held.version.generation.0, entry, held.commands);
         let (first, by) = *self.held.entry(place).or_insert_with(|| {
@@ -47,18 +47,5 @@ impl Agreement {
         {
             self.held.remove(&oldest);
         }
-    }
-}
-
-/// Takes note of what a member holds, in the run that is under way.
-pub(super) fn note(held: Held) {
-    let Some(run) = CurrentRun::get() else {
-        return;
-    };
-    let mut state = run.lock();
-    if let Some(node) = state.host_here()
-        && !state.host(node).fenced
-    {
-        state.agreement.hold(node, &held);
     }
 }

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 
 use smalti_base::id::remember_signatures;
 use smalti_core::buggify::{Decide, decide_by};
-use smalti_core::witness::{Witness, witnessed_by};
+use smalti_core::observer::{Observer, set_observer};
 
-use super::agreement;
+use super::observations::observe;
 use super::points::decide;
 use super::present::Present;
 use super::state::{Run, RunState};
@@ -22,7 +22,7 @@ pub(crate) struct CurrentRun {
     /// What was under way before: a run within a run.
     outer: Option<Run>,
     decided: Option<Decide>,
-    witness: Option<Witness>,
+    observer: Option<Observer>,
 }
 
 impl CurrentRun {
@@ -31,7 +31,7 @@ impl CurrentRun {
         Self {
             outer: CURRENT.replace(Some(run.clone())),
             decided: decide_by(Some(decide)),
-            witness: witnessed_by(Some(agreement::note)),
+            observer: set_observer(Some(observe)),
         }
     }
 
@@ -46,7 +46,7 @@ impl Drop for CurrentRun {
         remember_signatures(false);
         CURRENT.set(self.outer.take());
         decide_by(self.decided);
-        witnessed_by(self.witness);
+        set_observer(self.observer);
     }
 }
 

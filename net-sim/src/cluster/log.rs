@@ -56,7 +56,7 @@ pub(crate) fn log_to_stderr(
         .finish()
 }
 
-/// The same for programs: the time and the host, each with a tab behind it.
+/// Starts each line with the time in nanoseconds and the host, each followed by a tab.
 pub(crate) struct Fields;
 
 impl FormatTime for Fields {
@@ -67,7 +67,7 @@ impl FormatTime for Fields {
         write!(
             w,
             "{}\t{}\t",
-            now.in_millis(),
+            now.as_nanos(),
             host.as_deref().unwrap_or_default()
         )
     }

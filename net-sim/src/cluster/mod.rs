@@ -38,10 +38,12 @@ mod error;
 mod executors;
 #[cfg(feature = "full")]
 mod full;
+mod injector;
 mod log;
 mod nat;
 mod nearby;
 pub mod net;
+mod observations;
 mod operations;
 mod panics;
 mod places;

@@ -1,9 +1,13 @@
 //! What a run leaves behind.
 
+use std::collections::BTreeSet;
+
 use super::Operation;
 use crate::Coverage;
+use crate::check::Milestone;
 use crate::faults::{FaultEvent, FaultSchedule};
 use crate::time::SimTime;
+use crate::timeline::Recording;
 use crate::trace::Trace;
 
 /// What happened in a run.
@@ -31,6 +35,10 @@ pub struct Report {
     pub coverage: Coverage,
     /// The whole trace: checkpoints, and lines where they were asked for.
     pub trace: Trace,
+    /// The features that were used and the notable events that occurred.
+    pub(crate) milestones: BTreeSet<Milestone>,
+    /// Set if the run was recorded for a timeline.
+    pub(crate) recording: Option<Box<Recording>>,
 }
 
 impl Report {

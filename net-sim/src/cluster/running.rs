@@ -17,6 +17,8 @@ use super::deployment::Order;
 use super::effects::Effects;
 use super::error::{Cause, SimulationError};
 use super::executors::Executors;
+use super::injector::Injector;
+use super::observations::Observations;
 use super::operations::Operations;
 use super::panics::{PanicReport, PanicWatch, with_advice};
 use super::places::Places;
@@ -27,7 +29,7 @@ use super::state::{HostState, Life, Run, RunState};
 use super::warm::WarmStart;
 use super::wire::Wire;
 use crate::disk::SimDisk;
-use crate::faults::{Fault, FaultEvent, FaultLayer, LinkFaults};
+use crate::faults::{Fault, FaultLayer, LinkFaults};
 use crate::rng::Streams;
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
@@ -48,8 +50,7 @@ pub(super) struct Running<'a> {
     /// The longest step that the network allows.
     stride: Duration,
     script: Option<LocalFuture<()>>,
-    schedule: std::vec::IntoIter<FaultEvent>,
-    next_fault: Option<FaultEvent>,
+    injector: Injector,
     panics: PanicWatch,
     _current: CurrentRun,
 }
@@ -73,6 +74,9 @@ impl<'a> Running<'a> {
             events.retain(|event| !simulation.restarts_client(&event.fault));
             schedule
         });
+        // An explicit schedule is injected exactly as given, so that it can replay a run.
+        let plan = simulation.schedule.is_none().then_some(&simulation.plan);
+        let injector = Injector::new(schedule.events, plan, &streams);
         let mut trace = Trace::new();
         trace.record_lines(recorded);
         let mut host_states: Vec<_> = simulation
@@ -118,6 +122,7 @@ impl<'a> Running<'a> {
             recorded: Vec::new(),
             effects: Effects::default(),
             agreement: Agreement::default(),
+            observations: Observations::default(),
             operations: Operations::allowed(simulation.operations.clone()),
             are_near: simulation.are_near,
             shown: BTreeMap::new(),
@@ -147,15 +152,19 @@ impl<'a> Running<'a> {
             executors,
             stride: STEP_MAX,
             script,
-            schedule: schedule.events.into_iter(),
-            next_fault: None,
+            injector,
             panics,
             _current: CurrentRun::begin(&run),
             run,
         };
         running.strike(&Fault::Links(schedule.links));
-        running.next_fault = running.schedule.next();
         Ok(running)
+    }
+
+    /// Records the items of a timeline. This does not change the run.
+    pub(super) fn with_recording(self) -> Self {
+        self.run.lock().observations.recording = Some(Box::default());
+        self
     }
 
     pub(super) fn run(mut self) -> Result<Report, SimulationError> {
@@ -202,6 +211,8 @@ impl<'a> Running<'a> {
                 operations: std::mem::take(&mut state.operations.done),
                 coverage: std::mem::take(&mut state.coverage),
                 trace: std::mem::take(&mut state.trace),
+                milestones: std::mem::take(&mut state.observations.milestones),
+                recording: state.observations.recording.take(),
             }
         };
         unheard(|| drop(self));
@@ -217,9 +228,10 @@ impl<'a> Running<'a> {
     /// Whether the run has come to its end.
     fn step(&mut self) -> Result<bool, Cause> {
         let now = self.run.lock().now;
-        while let Some(event) = self.next_fault.take_if(|event| event.at <= now) {
-            self.strike(&event.fault);
-            self.next_fault = self.schedule.next();
+        let triggers = std::mem::take(&mut self.run.lock().observations.triggers);
+        self.injector.aim(now, &triggers);
+        while let Some(fault) = self.injector.pop_due(now) {
+            self.strike(&fault);
         }
         self.run_script()?;
         let orders = std::mem::take(&mut self.run.lock().orders);
@@ -230,6 +242,7 @@ impl<'a> Running<'a> {
         if self.simulation.heeds_script {
             asked.iter().for_each(|fault| self.strike(fault));
         }
+        self.run.lock().record_conditions();
 
         if !self.anything_runs() && (self.anything_is_awaited() || self.time_is_over(now)) {
             return Ok(true);
@@ -255,7 +268,7 @@ impl<'a> Running<'a> {
 
     /// How long it is until the next fault strikes, in whole milliseconds.
     fn time_to_next_fault(&self, now: SimTime) -> Duration {
-        let next = self.next_fault.as_ref().map_or(SimTime::NEVER, |it| it.at);
+        let next = self.injector.next_at();
         let millis = next.since(now).as_nanos().div_ceil(1_000_000);
         u64::try_from(millis).map_or(Duration::MAX, Duration::from_millis)
     }

@@ -524,6 +524,11 @@ impl Simulation {
         Running::start(self, self.recorded.clone())?.run_to_warm_start()
     }
 
+    /// Runs the simulation, and adds the items of a timeline to the report.
+    pub(crate) fn run_for_timeline(&self) -> Result<Report, SimulationError> {
+        Running::start(self, 0..0)?.with_recording().run()
+    }
+
     fn run_recording(&self, events: Range<u64>) -> Result<Report, SimulationError> {
         Running::start(self, events)?.run()
     }
@@ -650,6 +655,8 @@ impl Simulation {
             operations: Vec::new(),
             coverage: Coverage::default(),
             trace: Trace::new(),
+            milestones: BTreeSet::new(),
+            recording: None,
         };
         SimulationError {
             cause: Cause::Setup(why),

@@ -14,6 +14,7 @@ use super::effects::Effects;
 use super::nat::Router;
 use super::nearby::Shown;
 use super::net::Fabric;
+use super::observations::Observations;
 use super::operations::Operations;
 use super::places::Places;
 use super::points::Point;
@@ -59,6 +60,7 @@ pub(crate) struct RunState {
     pub(super) effects: Effects,
     /// What the members of groups hold.
     pub(super) agreement: Agreement,
+    pub(super) observations: Observations,
     pub(super) operations: Operations,
     /// Whether hosts can find each other without an address, and what they show then.
     pub(super) are_near: bool,

@@ -125,8 +125,11 @@ pub enum Fault {
     Path(NodeIndex, NodeIndex, LinkFaults),
     /// The node loses all that is not on its disk, without a word to anyone.
     Crash(NodeIndex),
-    /// The node crashes once it has done that many more of the things it wants done, in the midst of a
-    /// step. Where whole nodes run, the crash comes at once.
+    /// The node crashes in the middle of a step, after this many more outputs of its state machine.
+    ///
+    /// A [`Simulation`](crate::Simulation) runs whole nodes and has no such outputs. It
+    /// [aims](FaultPlan::crashes) the crash if the fault comes from a plan, and treats the fault as
+    /// a plain [`Crash`](Self::Crash) if it comes from an explicit schedule.
     CrashAfter(NodeIndex, u32),
     /// The crashed node starts again, with what is on its disk.
     Restart(NodeIndex),

@@ -36,7 +36,12 @@ pub struct FaultPlan {
     pub one_way: Option<Churn>,
     /// Partitions of two nodes that come and go so fast that no timeout sees them through.
     pub flapping: Option<Churn>,
-    /// Crashes of one node, with its restart after.
+    /// Crashes of one node at a time, each followed by a restart.
+    ///
+    /// A [`Simulation`](crate::Simulation) aims half of these crashes. An aimed crash is brought
+    /// forward to hit a host at most 50 ms after the host has become a leader or has seen a write,
+    /// a stream send or a call succeed. The first crash can therefore happen at any time after the
+    /// start. Later crashes still leave at least half of `every` after the previous restart.
     pub crashes: Option<Churn>,
     /// Crashes of so many nodes, shortly one after the other, that the rest are no majority, with their restarts.
     pub blackouts: Option<Churn>,

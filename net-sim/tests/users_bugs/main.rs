@@ -5,6 +5,7 @@
     reason = "applications keep time by tokio, as in production"
 )]
 
+mod leases;
 mod messages;
 mod shared;
 

@@ -120,7 +120,18 @@ async fn numbers_orders(network: Network, name: &'static str) -> AppResult {
 #[test]
 fn numbers_that_are_only_in_memory() {
     finds("two orders have one number", |seed| {
-        three(seed, numbers_orders).faults(crashes(2))
+        // The first two hosts stay in the map, so that its contents survive the crash.
+        let stays = |network: Network| async move {
+            let _orders = Map::<(String, u64), bool>::builder(&network, ID)
+                .online_writer()
+                .await?;
+            std::future::pending().await
+        };
+        Simulation::new(seed)
+            .service("ann", stays)
+            .service("bob", stays)
+            .host("eve", |network| numbers_orders(network, "eve"))
+            .faults(crashes(2))
     });
 }
 

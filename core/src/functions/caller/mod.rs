@@ -33,6 +33,7 @@ use super::serving::CallContext;
 use crate::connections::LinkError;
 use crate::discovery::{PeerCondition, PeerPredicate, satisfies};
 use crate::meters::FunctionMeter;
+use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::StreamError;
 use crate::task::stopped::Stopped;
 use crate::tickets::{Gate, while_admitted};
@@ -197,9 +198,9 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
         let core = &self.core;
         let now = core.now();
         let deadline = (now + self.timeout).min(self.not_after);
+        let mut span = Span::start(Activity::Call(core.function));
         let Some(place) = core.place(deadline.since(now)).await else {
-            core.meter.refuse();
-            return Err(Why::Busy.into());
+            return Err(core.fail(Why::Busy, span));
         };
         let mut pursuit = Pursuit {
             core,
@@ -213,14 +214,15 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
             pause: PAUSE_FIRST,
             why: Why::Unavailable,
         };
-        let begun = pursuit.run(&request).await;
-        let (answer, sent, under_way) = match begun {
+        let (answer, sent, under_way) = match pursuit.run(&request).await {
             Ok(begun) => begun,
-            Err(why) => {
-                core.meter.refuse();
-                return Err(why.into());
-            }
+            Err(why) => return Err(core.fail(why, span)),
         };
+        span.end(match answer {
+            Answer::Reply(..) | Answer::End => Outcome::Ok,
+            Answer::Failed(_) => Outcome::Failed(&"the function returned an error"),
+            Answer::NoReply | Answer::Refused(_) => Outcome::Unknown(&"no reply"),
+        });
         Ok(ReplyReader {
             next: Some(answer),
             is_over: false,
@@ -235,6 +237,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
 }
 
 /// Why a call has no reply, whatever the types are.
+#[derive(Clone)]
 enum Why {
     Unavailable,
     Rejected(CallRefusal),
@@ -483,6 +486,20 @@ impl Pursuit<'_> {
 }
 
 impl Core {
+    /// Records that a call has ended without an answer, and returns the error for the caller.
+    fn fail<E>(&self, why: Why, mut span: Span) -> CallError<E> {
+        self.meter.refuse();
+        if span.is_open() {
+            // The application's error type may not be printable.
+            let error = CallError::<()>::from(why.clone());
+            span.end(match error.may_have_run() {
+                true => Outcome::Unknown(&error),
+                false => Outcome::Failed(&error),
+            });
+        }
+        why.into()
+    }
+
     fn now(&self) -> Instant {
         self.functions.0.tasks.runtime().now()
     }

@@ -1,0 +1,58 @@
+//! Reports the state and the status of a member to the simulator.
+
+use smalti_base::id::Digest;
+use smalti_consensus::Index;
+
+use super::Worker;
+use crate::groups::view::GroupStatus;
+use crate::observer::{self, Activity, Event, Outcome, ReplicaState, Span};
+
+/// The minimum number of log entries between two reports of the state.
+const REPORT_INTERVAL_MIN: u64 = 8;
+/// Digesting a large state is slow, so the interval grows by one entry per this many bytes.
+const BYTES_PER_ENTRY: u64 = 64;
+
+impl Worker {
+    /// Reports a digest of the state every few log entries.
+    pub(super) fn report_state(&mut self) {
+        let Some(version) = self.version() else {
+            return;
+        };
+        if version.index < self.next_report {
+            return;
+        }
+        let command_type = self.parts.writer.command_type();
+        let schema = command_type.and_then(|it| it.schema.to_bytes());
+        let schema = schema.unwrap_or_default();
+        if let Some((state, len)) = self.parts.machine.state().digest() {
+            // With powers of two, members report common indexes even if their intervals differ.
+            let every = (len as u64 / BYTES_PER_ENTRY).next_power_of_two();
+            let every = every.max(REPORT_INTERVAL_MIN);
+            self.next_report = Index((version.index.0 / every + 1) * every);
+            observer::report(Event::State(ReplicaState {
+                group: self.parts.group,
+                version,
+                commands: Digest::of("commands of a member", &[&schema]),
+                state,
+            }));
+        }
+    }
+
+    /// Reports changes of leadership and quorum between the published status and `status`.
+    pub(super) fn report_status(&mut self, status: &GroupStatus) {
+        let leadership = |it: &GroupStatus| it.is_leader().then_some((it.generation, it.term));
+        if leadership(status) != leadership(&self.shown) {
+            self.leadership.end(Outcome::Ok);
+            if status.is_leader() {
+                self.leadership = Span::start(Activity::Leadership {
+                    group: self.parts.group,
+                    name: &self.parts.name,
+                    term: status.term,
+                });
+            }
+        }
+        if status.quorum_lost.is_some() && self.shown.quorum_lost.is_none() {
+            observer::report(Event::QuorumLost(&self.parts.name));
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Receives the events that the nodes of a run report, and passes them to their users.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use smalti_base::id::{GroupId, PeerId, StreamId};
+use smalti_core::observer::{Activity, Event, Outcome, SpanId};
+
+use super::current::CurrentRun;
+use super::injector::Trigger;
+use super::state::{HostState, Life, RunState};
+use crate::NodeIndex;
+use crate::check::Milestone;
+use crate::timeline::{Kind, Recording};
+
+/// The information that a run derives from the events of its nodes.
+#[derive(Default)]
+pub(super) struct Observations {
+    /// The events of the current step at which a crash can be aimed.
+    pub(super) triggers: Vec<(NodeIndex, Trigger)>,
+    /// The features that were used and the notable events that occurred.
+    pub(super) milestones: BTreeSet<Milestone>,
+    /// Set if the run is recorded for a timeline.
+    pub(super) recording: Option<Box<Recording>>,
+    /// The activities whose outcome matters, until they end.
+    open: BTreeMap<SpanId, Open>,
+    /// The most recent leader of each group.
+    leaders: BTreeMap<GroupId, Life>,
+    /// The consumer, the stream and the producer of each subscription so far.
+    subscriptions: BTreeSet<(NodeIndex, StreamId, PeerId)>,
+}
+
+/// The kind of an activity that has not ended.
+#[derive(Clone, Copy)]
+enum Open {
+    Command,
+    Call,
+    Serve,
+    Lease,
+}
+
+/// Handles an event of the host that is running on this thread.
+pub(super) fn observe(event: Event<'_>) {
+    let Some(run) = CurrentRun::get() else {
+        return;
+    };
+    let mut state = run.lock();
+    // The destructors of a crashed host also report events, which are not part of the run.
+    match state.host_here().filter(|host| !state.host(*host).fenced) {
+        Some(host) => state.observe(host, event),
+        None => {
+            if let Event::Ended(span, _) = event {
+                state.observations.open.remove(&span);
+            }
+        }
+    }
+}
+
+impl RunState {
+    /// Records which hosts are down, paused or partitioned, if the run is recorded for a timeline.
+    pub(super) fn record_conditions(&mut self) {
+        let Some(recording) = &mut self.observations.recording else {
+            return;
+        };
+        let hosts = || (0..).map(NodeIndex).zip(&self.hosts);
+        for (node, host) in hosts() {
+            recording.set_boot(self.now, node, host.life, host.fenced);
+            let paused = host.paused.then_some("paused");
+            recording.set_condition(self.now, node, Kind::Paused, paused);
+            let unreachable = hosts().filter_map(|(other, HostState { name, .. })| {
+                let is_blocked = |from, to| self.faults.is_partitioned(from, to);
+                match (is_blocked(node, other), is_blocked(other, node)) {
+                    (true, true) => Some(name.to_string()),
+                    (true, false) => Some(format!("{name} (outgoing)")),
+                    (false, true) => Some(format!("{name} (incoming)")),
+                    (false, false) => None,
+                }
+            });
+            let names = unreachable.collect::<Vec<_>>().join(", ");
+            let label = (!names.is_empty()).then(|| format!("partitioned from {names}"));
+            recording.set_condition(self.now, node, Kind::Partitioned, label.as_deref());
+        }
+    }
+
+    fn observe(&mut self, host: NodeIndex, event: Event<'_>) {
+        let now = self.time_here();
+        if let Some(recording) = &mut self.observations.recording {
+            recording.add(now, host, event);
+        }
+        let seen = &mut self.observations;
+        let milestone = match event {
+            Event::Started(span, activity) => self.started(host, span, activity),
+            Event::Ended(span, outcome) => seen.ended(host, span, outcome),
+            Event::State(state) => {
+                self.agreement.compare(host, &state);
+                None
+            }
+            Event::SnapshotRestored => Some(Milestone::SnapshotRestore),
+            Event::QuorumLost(_) => Some(Milestone::QuorumLoss),
+            Event::LeaseExpired(_) => Some(Milestone::LeaseExpiry),
+            Event::Sent(_) => {
+                seen.triggers.push((host, Trigger::Acknowledged));
+                None
+            }
+            Event::Subscribed(stream, producer) => {
+                Some(match seen.subscriptions.insert((host, stream, producer)) {
+                    true => Milestone::Subscription,
+                    false => Milestone::Resubscription,
+                })
+            }
+            Event::MessagesMissed(_) => None,
+        };
+        self.observations.milestones.extend(milestone);
+    }
+
+    fn started(
+        &mut self,
+        host: NodeIndex,
+        span: SpanId,
+        activity: Activity<'_>,
+    ) -> Option<Milestone> {
+        let (open, milestone) = match activity {
+            Activity::Leadership { group, .. } => return Some(self.elected(host, group)),
+            Activity::Query(_) => return None,
+            Activity::Command(_) => (Open::Command, Milestone::Write),
+            Activity::Call(_) => (Open::Call, Milestone::Call),
+            Activity::Serve(_) => (Open::Serve, Milestone::Call),
+            Activity::Lease(_) => (Open::Lease, Milestone::Lease),
+        };
+        self.observations.open.insert(span, open);
+        Some(milestone)
+    }
+
+    fn elected(&mut self, node: NodeIndex, group: GroupId) -> Milestone {
+        let life = self.host(node).life;
+        let seen = &mut self.observations;
+        seen.triggers.push((node, Trigger::Elected));
+        let previous = seen.leaders.insert(group, Life { node, life });
+        // A healthy leader that transfers its leadership does not cause a failover.
+        let has_failed = |old: Life| {
+            !self.is_live(old)
+                || self.host(old.node).paused
+                || self.faults.is_partitioned(old.node, node)
+                || self.faults.is_partitioned(node, old.node)
+        };
+        match previous {
+            Some(old) if old.node != node && has_failed(old) => Milestone::Failover,
+            _ => Milestone::Election,
+        }
+    }
+}
+
+impl Observations {
+    fn ended(&mut self, host: NodeIndex, span: SpanId, outcome: Outcome<'_>) -> Option<Milestone> {
+        match (self.open.remove(&span)?, outcome) {
+            (Open::Command | Open::Call | Open::Serve, Outcome::Ok | Outcome::Committed(_)) => {
+                self.triggers.push((host, Trigger::Acknowledged));
+                None
+            }
+            (Open::Command, Outcome::Failed(_) | Outcome::Unknown(_)) => {
+                Some(Milestone::FailedWrite)
+            }
+            (Open::Call, Outcome::Unknown(_)) => Some(Milestone::UnknownCall),
+            (Open::Lease, Outcome::Failed(_)) => Some(Milestone::LeaseLoss),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Captures the log of a run for its timeline.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use serde::Serialize;
+use smalti_base::sync::IgnorePoison;
+
+use crate::cluster::{Fields, log_filter};
+use crate::names::Names;
+use crate::time::SimTime;
+
+/// The maximum number of detail lines on a page, and of other lines. Older lines are omitted.
+const LINES_MAX: usize = 10_000;
+
+/// The prefixes of Smalti's own log targets.
+const TARGETS: [&str; 3] = ["smalti::", "smalti_core::", "smalti_sim::"];
+
+/// The code that has written a line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Source {
+    Application,
+    /// A node or the simulator, at the `info` level or above.
+    Smalti,
+    /// Any code, at the `debug` or `trace` level. The page hides these lines by default.
+    Detail,
+}
+
+/// A line of the log.
+#[derive(Debug, Serialize)]
+pub(super) struct Line {
+    /// The position in the whole log.
+    #[serde(skip)]
+    number: u64,
+    pub(super) time: SimTime,
+    /// Empty if the script or the simulator wrote the line.
+    pub(super) host: String,
+    level: String,
+    pub(super) source: Source,
+    pub(super) text: String,
+}
+
+impl Line {
+    /// Parses a line that starts with the output of [`Fields`].
+    fn parse(number: u64, line: &str) -> Option<Self> {
+        let mut fields = line.splitn(3, '\t');
+        let (time, host, rest) = (fields.next()?, fields.next()?, fields.next()?);
+        let (level, rest) = rest.trim().split_once(' ')?;
+        // The spans of the line, if any, precede its target.
+        let mut prefixes = rest.trim_start().split(": ");
+        let is_smalti = prefixes.any(|prefix| TARGETS.iter().any(|it| prefix.starts_with(it)));
+        let (_, text) = rest.split_once(": ")?;
+        Some(Self {
+            number,
+            time: SimTime::from_nanos(time.parse().ok()?),
+            host: host.to_owned(),
+            level: level.to_lowercase(),
+            source: match level {
+                "DEBUG" | "TRACE" => Source::Detail,
+                _ if is_smalti => Source::Smalti,
+                _ => Source::Application,
+            },
+            text: text.trim().to_owned(),
+        })
+    }
+}
+
+/// The most recent lines. Details are separate, so that they displace no other lines.
+#[derive(Default)]
+struct Lines {
+    count: u64,
+    details: VecDeque<Line>,
+    others: VecDeque<Line>,
+}
+
+/// A writer that receives one line per call.
+#[derive(Clone, Default)]
+struct Writer(Arc<Mutex<Lines>>);
+
+impl io::Write for Writer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let lines = &mut *self.0.lock().ignore_poison();
+        // A line without a time was written outside the run.
+        if let Some(line) = Line::parse(lines.count, &String::from_utf8_lossy(bytes)) {
+            lines.count += 1;
+            let queue = match line.source {
+                Source::Detail => &mut lines.details,
+                _ => &mut lines.others,
+            };
+            if queue.len() == LINES_MAX {
+                queue.pop_front();
+            }
+            queue.push_back(line);
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Calls `run`, and returns its result and the lines that match `filter`, in the order of time.
+pub(super) fn capture<T>(filter: &str, names: &Names, run: impl FnOnce() -> T) -> (T, Vec<Line>) {
+    let writer = Writer::default();
+    let shared = writer.0.clone();
+    let subscriber = tracing_subscriber::fmt()
+        .with_timer(Fields)
+        .with_env_filter(log_filter(filter))
+        .with_ansi(false)
+        .with_writer(move || writer.clone())
+        .finish();
+    let result = tracing::subscriber::with_default(subscriber, run);
+    let captured = std::mem::take(&mut *shared.lock().ignore_poison());
+    let mut lines: Vec<Line> = captured
+        .details
+        .into_iter()
+        .chain(captured.others)
+        .collect();
+    lines.sort_by_key(|line| (line.time, line.number));
+    for line in &mut lines {
+        line.text = names.put_into(&line.text);
+    }
+    (result, lines)
+}

@@ -1,0 +1,125 @@
+use std::time::Duration;
+
+use smalti_core::collections::Map;
+use smalti_core::{Network, StoreId, unique_id};
+
+use super::log::Source;
+use super::recording::Status;
+use super::*;
+use crate::{AppResult, NodeIndex, operation_enabled, sleep};
+
+const STOCK: StoreId = unique_id!("stock");
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Writes to a map at 3 s and at 6 s, and fails at 8 s.
+async fn write_twice(network: Network) -> AppResult {
+    let map = Map::<u32, u32>::builder(&network, STOCK);
+    let (map, ()) = tokio::join!(map.online_writer(), sleep(3 * SECOND));
+    let map = map?;
+    let write = async {
+        assert!(operation_enabled("restock"));
+        map.insert(1, 1).await?;
+        tracing::info!(target: "shop", "restocked");
+        sleep(3 * SECOND).await;
+        map.insert(1, 2).await
+    };
+    assert!(crate::timeout(5 * SECOND, write).await.is_none());
+    Err("</script> is out of stock".into())
+}
+
+async fn replicate(network: Network) -> AppResult {
+    let _map = Map::<u32, u32>::builder(&network, STOCK)
+        .online_writer()
+        .await?;
+    std::future::pending().await
+}
+
+fn timeline() -> Timeline {
+    let simulation = Simulation::new(1)
+        .host("ann", write_twice)
+        .service("bob", replicate)
+        .service("eve", replicate)
+        .script(|control| async move {
+            control.sleep(5 * SECOND).await;
+            control.partition("ann", ["bob", "eve"]);
+            control.pause("bob");
+            control.sleep(SECOND).await;
+            control.crash("bob");
+            control.crash("eve");
+            control.restart("eve");
+        });
+    Timeline::record(&simulation, "debug", "stock").1
+}
+
+/// Returns the host, the start and end in whole seconds, and the label of each item of `kind`.
+fn items(timeline: &Timeline, kind: Kind) -> Vec<(u32, u64, u64, &str)> {
+    let seconds = |time: SimTime| time.since(SimTime::ZERO).as_secs();
+    let items = timeline.items.iter().filter(|item| item.kind == kind);
+    let items = items.map(|it| (it.host.0, seconds(it.start), seconds(it.end), &*it.label));
+    let mut items: Vec<_> = items.collect();
+    items.sort_unstable();
+    items
+}
+
+#[test]
+fn faults_are_intervals_of_the_hosts_that_they_affect() {
+    let timeline = timeline();
+    assert_eq!(items(&timeline, Kind::Paused), [(1, 5, 6, "paused")]);
+    assert_eq!(
+        items(&timeline, Kind::Down),
+        [(1, 6, 8, "down"), (2, 6, 6, "down")]
+    );
+    let partitioned = [
+        (0, 5, 8, "partitioned from bob, eve"),
+        (1, 5, 8, "partitioned from ann"),
+        (2, 5, 8, "partitioned from ann"),
+    ];
+    assert_eq!(items(&timeline, Kind::Partitioned), partitioned);
+    assert_eq!(items(&timeline, Kind::Fault), []);
+}
+
+#[test]
+fn requests_last_from_invocation_to_result() {
+    let timeline = timeline();
+    assert_eq!(items(&timeline, Kind::Operation), [(0, 3, 3, "restock")]);
+    let writes = timeline
+        .items
+        .iter()
+        .filter(|item| item.label == "write stock");
+    let writes: Vec<_> = writes
+        .filter(|item| item.start >= SimTime::from(3 * SECOND))
+        .collect();
+    let [committed, cancelled] = writes[..] else {
+        panic!("{:?}", timeline.items);
+    };
+    assert_eq!(
+        (committed.host, committed.status),
+        (NodeIndex(0), Status::Ok)
+    );
+    assert!(committed.end > committed.start && committed.result.starts_with('#'));
+    assert_eq!(
+        (cancelled.status, &*cancelled.result),
+        (Status::Unfinished, "cancelled")
+    );
+    let leaders = items(&timeline, Kind::Leader);
+    assert!(
+        leaders[0].3.starts_with("leads stock, term "),
+        "{leaders:?}"
+    );
+}
+
+#[test]
+fn the_page_has_the_failure_and_the_log_and_escapes_both() {
+    let timeline = timeline();
+    let failure = timeline.failure.as_ref().unwrap();
+    assert_eq!(failure.host.as_deref(), Some("ann"));
+    let own = timeline
+        .log
+        .iter()
+        .filter(|line| line.source == Source::Application);
+    let own: Vec<_> = own.map(|line| (&*line.host, &*line.text)).collect();
+    assert_eq!(own, [("ann", "restocked")]);
+    let page = timeline.page().unwrap();
+    assert!(page.contains("\\u003c/script> is out of stock"));
+    assert_eq!(page.matches("</script>").count(), 1);
+}
