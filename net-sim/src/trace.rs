@@ -53,6 +53,8 @@ pub struct Trace {
     checkpoints: Vec<u64>,
     recorded: Range<u64>,
     lines: Vec<String>,
+    /// The time and the node of each line.
+    origins: Vec<(SimTime, NodeIndex)>,
 }
 
 impl Trace {
@@ -80,6 +82,7 @@ impl Trace {
         self.hash = mix(mix(mix(self.hash, time.as_nanos()), place), digest);
         if self.recorded.contains(&self.events) {
             let number = self.events;
+            self.origins.push((time, node));
             self.lines.push(format!(
                 "{number:>9} {time} n{} {kind:?} {digest:016x} {}",
                 node.0,
@@ -114,6 +117,11 @@ impl Trace {
     #[must_use]
     pub fn lines(&self) -> &[String] {
         &self.lines
+    }
+
+    /// Returns the time and the node of the recorded line with this index.
+    pub(crate) fn origin(&self, index: usize) -> Option<(SimTime, NodeIndex)> {
+        self.origins.get(index).copied()
     }
 
     /// The first event in which this trace and `other` differ, as either has it, among those that both keep as text.

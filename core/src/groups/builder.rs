@@ -194,8 +194,11 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the node has not joined, and the call can be repeated immediately.
-    pub async fn join(self) -> Result<Group<M>, JoinError> {
+    pub async fn join(mut self) -> Result<Group<M>, JoinError> {
+        let variation = self.joining.groups.0.tasks.runtime().variation();
+        variation.apply_to(&mut self.joining.config);
         let machine = Erased::new(self.machine).skipping(self.skipped);
+        let machine = machine.with_chunk_len(variation.chunk_len);
         let membership = self.joining.join(machine).await?;
         Ok(Group::new(Arc::new(membership)))
     }

@@ -60,7 +60,7 @@ pub(super) trait Bytewise: Any + Send {
         commands: &mut dyn Iterator<Item = &[u8]>,
         answers: &mut OutputsBuilder,
     );
-    fn snapshot(&self) -> Box<dyn FrozenState + Send>;
+    fn snapshot(&self, chunk_len: Option<usize>) -> Box<dyn FrozenState + Send>;
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
     /// Puts a state in place of the present one. What the log knows of the types of commands stays.
     fn put_back(&mut self, state: &[Bytes]) -> Result<(), RestoreError>;
@@ -171,12 +171,13 @@ impl<M: StateMachine> Bytewise for Typed<M> {
         }
     }
 
-    fn snapshot(&self) -> Box<dyn FrozenState + Send> {
+    fn snapshot(&self, chunk_len: Option<usize>) -> Box<dyn FrozenState + Send> {
         let is_compared = M::Snapshot::CANONICAL && M::COMMANDS_DESCRIBE_THEMSELVES;
         Box::new(State {
             commands: self.commands.chunk(),
             state: self.machine.snapshot(),
             len: self.state_len.clone(),
+            chunk_len,
             digested: self
                 .latest
                 .filter(|_| is_compared)
@@ -251,6 +252,8 @@ struct State<S> {
     commands: Bytes,
     state: S,
     len: Arc<AtomicUsize>,
+    /// See [`Variation::chunk_len`](crate::runtime::Variation::chunk_len).
+    chunk_len: Option<usize>,
     /// The entry with the last command that was applied, and where the digest of the state goes. None where other versions of the
     /// application may have other bytes for the same state.
     digested: Option<(Index, Arc<Digested>)>,
@@ -267,14 +270,23 @@ fn digest(state: &[Bytes]) -> Digest {
 /// States of up to so many bytes are read back at each snapshot point, others once somebody asks for the snapshot.
 const READ_BACK_LEN: usize = 1 << 20;
 
+/// Larger states keep the usual chunk length, because the number of chunks is limited.
+const SHORT_CHUNKS_MAX: usize = 64;
+
 impl<S: Snapshot> FrozenState for State<S> {
     /// Read back here: what cannot be restored must not take the place of the log.
     fn chunks(&self, len: usize) -> Option<Vec<Bytes>> {
-        let state = self.state.chunks(len);
+        let mut state = self.state.chunks(len);
         let len = state.iter().map(Bytes::len).sum();
         self.len.store(len, Ordering::Relaxed);
         if let Some((after, digested)) = &self.digested {
             digested.note((*after, digest(&state)));
+        }
+        if let Some(short) = self
+            .chunk_len
+            .filter(|short| len <= short * SHORT_CHUNKS_MAX)
+        {
+            state = self.state.chunks(short);
         }
         if let Err(error) = S::from_chunks(&state) {
             tracing::error!(%error, "failed to decode a new snapshot; the log cannot be compacted");

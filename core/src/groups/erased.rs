@@ -31,6 +31,7 @@ pub(super) struct Erased {
     writer: Arc<Writer>,
     /// The entries that operators have every member pass over.
     skipped: BTreeSet<Position>,
+    chunk_len: Option<usize>,
     failed: Failed,
     /// The state is another one than was published.
     changed: Cell<bool>,
@@ -48,6 +49,7 @@ impl Erased {
             machine: Box::new(Typed::new(machine, writer.clone())),
             writer,
             skipped: BTreeSet::new(),
+            chunk_len: None,
             failed: Failed::default(),
             changed: Cell::new(false),
             published: Cell::new(None),
@@ -62,6 +64,12 @@ impl Erased {
     /// Leaves out what these entries hold.
     pub(super) fn skipping(mut self, entries: BTreeSet<Position>) -> Self {
         self.skipped.extend(entries);
+        self
+    }
+
+    /// Sets the [chunk length](crate::runtime::Variation::chunk_len) of small snapshots.
+    pub(super) const fn with_chunk_len(mut self, len: Option<usize>) -> Self {
+        self.chunk_len = len;
         self
     }
 
@@ -219,7 +227,7 @@ impl consensus::StateMachine for Erased {
 
     fn freeze(&self) -> Frozen {
         Frozen {
-            snapshot: guard(&self.failed, || self.machine.snapshot()),
+            snapshot: guard(&self.failed, || self.machine.snapshot(self.chunk_len)),
             failed: self.failed.clone(),
         }
     }

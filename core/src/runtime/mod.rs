@@ -7,9 +7,11 @@
 
 mod budget;
 mod disk;
+pub mod limits;
 mod nearby;
 mod stores;
 mod transport;
+mod variation;
 mod ways;
 
 use std::future::Future;
@@ -32,6 +34,7 @@ pub use transport::{
     BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
     RecvStream, SendDatagramError, SendStream, StreamError,
 };
+pub use variation::Variation;
 pub use ways::RelayPaths;
 
 /// A future on the heap. Control operations pay for one; data never does.
@@ -123,6 +126,13 @@ pub trait Entropy: Send + Sync + 'static {
     /// In production it is fresh from the operating system at each call. In the simulator it follows from
     /// the simulation's seed, the host, its life, the label and how often the label was asked for.
     fn seed(&self, label: &str) -> [u8; 32];
+
+    /// Returns the replacements for default settings. Only the simulator replaces any.
+    ///
+    /// All nodes of a network must return the same value.
+    fn variation(&self) -> Variation {
+        Variation::default()
+    }
 }
 
 /// Runs tasks.

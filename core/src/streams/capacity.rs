@@ -1,5 +1,7 @@
 //! When a queue of messages is full.
 
+use crate::runtime::Variation;
+
 /// No queue holds more bytes, however few messages they are, but for one message.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 
@@ -41,6 +43,12 @@ impl Capacity {
             messages: if messages == 0 { 1 } else { messages as u64 },
             bytes: 0,
         }
+    }
+
+    /// Applies the simulator's [`Variation`] if this is the default capacity.
+    pub(super) fn varied(self, variation: Variation) -> Self {
+        let messages = variation.queue_len.filter(|_| self == Self::default());
+        messages.map_or(self, Self::of)
     }
 
     /// Whether there is room for [`FEW`] more messages that are [`SHORT`].

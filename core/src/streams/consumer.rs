@@ -505,7 +505,8 @@ impl Streams {
         let schema = D::schema();
         let stream = settings.stream.unwrap_or_else(D::stream_id);
         let (notices, _) = broadcast::channel(BACKLOG);
-        let mut parts = self.consumer_parts(stream, settings.capacity, notices.downgrade());
+        let capacity = settings.capacity.varied(self.0.tasks.runtime().variation());
+        let mut parts = self.consumer_parts(stream, capacity, notices.downgrade());
         if let Start::After(position) = &settings.config.start {
             parts.position = position.clone();
         }

@@ -604,7 +604,7 @@ impl Streams {
         let core = self.core(
             stream,
             &Queue {
-                capacity: settings.capacity,
+                capacity: settings.capacity.varied(self.0.tasks.runtime().variation()),
                 max_egress: settings.max_egress,
                 keeps_undelivered: settings.undelivered.is_some(),
                 history,

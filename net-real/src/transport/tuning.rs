@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
 use quinn::{MtuDiscoveryConfig, TransportConfig, VarInt};
+use smalti_core::runtime::limits;
 
 use super::congestion::YieldingCubicConfig;
 
@@ -102,15 +103,15 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Self {
-            handshake_timeout: Duration::from_secs(5),
+            handshake_timeout: limits::HANDSHAKE_TIMEOUT,
             dial_stagger: Duration::from_millis(100),
-            idle_timeout: Duration::from_secs(10),
-            keep_alive_interval: Duration::from_secs(3),
+            idle_timeout: limits::IDLE_TIMEOUT,
+            keep_alive_interval: limits::KEEP_ALIVE_INTERVAL,
             initial_rtt: Duration::from_millis(100),
-            streams_max: 4_096,
-            stream_window: 1 << 20,
-            connection_window: 16 << 20,
-            send_window: 1 << 20,
+            streams_max: limits::STREAMS_MAX,
+            stream_window: limits::STREAM_WINDOW,
+            connection_window: limits::CONNECTION_WINDOW,
+            send_window: limits::SEND_WINDOW,
             initial_window: 64 << 10,
             socket_buffer_len: 4 << 20,
         }

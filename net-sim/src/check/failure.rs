@@ -1,16 +1,14 @@
 //! The report on a seed that fails.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::LOG;
-use crate::cluster::quietly;
+use crate::cluster::{determinism, quietly, variation};
 use crate::reduced::{self, Reduced, smallest};
 use crate::stopwatch::Stopwatch;
 use crate::{Report, Simulation, SimulationError, timeline};
-
-/// For so long it is looked for what a failure does not need.
-const SHRINKING: Duration = Duration::from_secs(20);
 
 /// How a test is run again.
 pub(super) struct Test<'a> {
@@ -27,41 +25,66 @@ impl Test<'_> {
     }
 }
 
-/// Makes the failure smaller, writes what is left of it as a file that replays and as a timeline, and says so.
+/// Shrinks the failure for at most `limit`, saves a replay file and a timeline, and returns the
+/// report for the user.
 pub(super) fn explain(
     error: &SimulationError,
     simulation: impl Fn() -> Simulation,
+    limit: Duration,
     folder: &Path,
     test: &Test<'_>,
 ) -> String {
-    let begun = Stopwatch::start();
-    let is_over = || begun.elapsed() >= SHRINKING;
+    let (seed, names) = (error.report.seed, simulation().names());
+    let mut text = format!("seed {seed} {}\n", describe_failure(error));
+    // Shrinking and replay commands would mislead if the failure does not reproduce.
+    if let Err(repeated) = quietly(|| determinism::compare(&error.report, &simulation)) {
+        return names.put_into(&format!("{text}{}\n", repeated.cause));
+    }
+    let (begun, is_cut_short) = (Stopwatch::start(), Cell::new(false));
+    let is_over = || {
+        is_cut_short.set(begun.elapsed() >= limit);
+        is_cut_short.get()
+    };
     let reduced = quietly(|| smallest(error, &simulation, is_over));
     let again = simulation().reduced_to(&reduced);
-    let name = file_name(test.name.unwrap_or("seed"), reduced.seed);
-    let (left, page) = quietly(|| timeline::write(&again, LOG, folder, &name));
-    let left = left.as_ref().unwrap_or(error);
-    let file = folder.join(format!("{name}.json"));
-    let file = reduced.save(&file).map(|()| file);
-    let told = told(error, left, &reduced)
-        + &format!(
-            "the whole run, with its log: SMALTI_SEED={} {}\n",
-            reduced.seed,
-            test.command()
-        )
-        + &match file {
-            Ok(file) => format!(
-                "this alone, with its log: SMALTI_REPLAY={} {}\n",
-                file.display(),
-                test.command()
-            ),
-            Err(error) => format!("no file to replay this alone: {error}\n"),
-        }
-        + &match page {
-            Ok(page) => format!("timeline: {}\n", page.display()),
-            Err(error) => format!("no timeline: {error}\n"),
-        };
-    again.names().put_into(&told)
+    let name = file_name(test.name.unwrap_or("seed"), seed);
+    let (shrunk, page) = quietly(|| timeline::write(&again, LOG, folder, &name));
+    text += &describe_shrunk(error, shrunk.as_ref().unwrap_or(error), &reduced);
+    text += &match &shrunk {
+        Some(shrunk) => format!("the shrunk run {}\n", describe_failure(shrunk)),
+        None => "the shrunk run passed when it was repeated; replay the full run\n".to_owned(),
+    };
+    if is_cut_short.get() {
+        text += &format!(
+            "shrinking stopped at its time limit of {limit:?}; to shrink further, set SMALTI_SHRINK=5m\n"
+        );
+    }
+    let settings = variation::describe(&again.variation());
+    if !settings.is_empty() {
+        text += &format!("defaults varied by this seed: {}\n", settings.join(" "));
+    }
+    let (file, command) = (folder.join(format!("{name}.json")), test.command());
+    text += &format!("replay the full run: SMALTI_SEED={seed} {command}\n");
+    text += &match reduced.save(&file) {
+        Ok(()) => format!(
+            "replay the shrunk run: SMALTI_REPLAY={} {command}\n",
+            file.display()
+        ),
+        Err(error) => format!("failed to write {}: {error}\n", file.display()),
+    };
+    text += &match page {
+        Ok(page) => format!("timeline: {}\n", page.display()),
+        Err(error) => format!("failed to write the timeline: {error}\n"),
+    };
+    names.put_into(&text)
+}
+
+fn describe_failure(error: &SimulationError) -> String {
+    format!(
+        "failed at {} s: {}",
+        error.report.time.in_millis(),
+        error.cause
+    )
 }
 
 /// A name for files of this test and seed.
@@ -71,16 +94,9 @@ fn file_name(test: &str, seed: u64) -> String {
     format!("{}-{seed}", words.join("-"))
 }
 
-/// Tells the cause, and the parts of the run that the failure needs: `left` is how the run ended with those alone.
-fn told(error: &SimulationError, left: &SimulationError, reduced: &Reduced) -> String {
-    let Report {
-        seed, time, hosts, ..
-    } = &*error.report;
-    let mut text = format!(
-        "seed {seed} fails after {} s of simulated time: {}\n",
-        time.in_millis(),
-        error.cause
-    );
+/// Lists the faults and operations of the shrunk run, which has ended with the error `left`.
+fn describe_shrunk(error: &SimulationError, left: &SimulationError, reduced: &Reduced) -> String {
+    let Report { hosts, .. } = &*error.report;
     let whole = Reduced::whole(&error.report);
     let mut parts = Vec::new();
     for (what, left, of) in [
@@ -106,7 +122,7 @@ fn told(error: &SimulationError, left: &SimulationError, reduced: &Reduced) -> S
     let mut lines: Vec<_> = faults.chain(operations).collect();
     lines.sort_by_key(|(at, _)| *at);
     let colon = if lines.is_empty() { "" } else { ":" };
-    text += &format!("it still fails with {}{colon}\n", parts.join(", "));
+    let mut text = format!("shrunk to {}{colon}\n", parts.join(", "));
     for (at, line) in lines {
         text += &format!("  {} s {line}\n", at.in_millis());
     }

@@ -16,11 +16,11 @@ use self::coverage::Milestones;
 use self::failure::{Test, explain, folder};
 use self::plan::Plan;
 use self::progress::Progress;
-use crate::cluster::{log_to_stderr, quietly};
+use crate::cluster::{determinism, log_to_stderr, quietly};
 use crate::interrupt::{LastWords, lock, tell};
 use crate::runner::{Totals, run_seeds};
 use crate::stopwatch::Stopwatch;
-use crate::{Report, Simulation, SimulationError};
+use crate::{Cause, Report, Simulation, SimulationError};
 
 /// The filter of the log where `SMALTI_LOG` gives none.
 const LOG: &str = "debug";
@@ -56,11 +56,13 @@ const LOG: &str = "debug";
 /// | `SMALTI_REPLAY=FILE` | what is left of a failure, with a log as well |
 /// | `SMALTI_SEEDS=0..5000` | these seeds; a single number is how many |
 /// | `SMALTI_FOR=10m` | as many seeds as there is time for, in `s`, `m` or `h` |
+/// | `SMALTI_SHRINK=5m` | the usual seeds, with this time limit for shrinking |
 ///
 /// A long test says every 10 s how far it has come. On Unix it says so as well when `SIGINT` (Ctrl-C) or `SIGTERM` comes, with the seeds to go on from. From the first
 /// call on these signals end the process, also where it has ignored them or something else in it listens for them.
 ///
-/// `simulation` is called on several threads, and must give the same simulation for the same seed.
+/// `simulation` is called once for every run, on several threads, and must return the same
+/// simulation for the same seed. Create the state that hosts share inside this closure.
 ///
 /// # Panics
 /// Where a run fails, and where a variable makes no sense.
@@ -76,11 +78,12 @@ pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
     summary.warn_of_gaps(called);
     let Summary { passed, failed, .. } = summary;
     if let Some((seed, error)) = failed {
-        if is_replay {
+        if is_replay || matches!(error.cause, Cause::NotReplayable { .. } | Cause::Setup(_)) {
             panic!("{}", simulation(seed).names().put_into(&error.to_string()));
         }
         tell(&format!(
-            "{called}: seed {seed} has failed; looking for the smallest run that still fails"
+            "{called}: seed {seed} failed; shrinking for up to {:?}",
+            plan.shrinking
         ));
         let package = std::env::var("CARGO_PKG_NAME").ok();
         let test = Test {
@@ -88,8 +91,8 @@ pub fn check(count: u64, simulation: impl Fn(u64) -> Simulation + Sync) {
             name: test,
         };
         let again = || simulation(seed);
-        let told = explain(&error, again, &folder(), &test);
-        panic!("{told}{passed} seeds had passed until then");
+        let report = explain(&error, again, plan.shrinking, &folder(), &test);
+        panic!("{report}{passed} other seeds passed");
     }
 }
 
@@ -158,9 +161,12 @@ fn run_plan(plan: &Plan, name: &str, simulation: &(impl Fn(u64) -> Simulation + 
         has_time && !has_failed.load(Ordering::Relaxed)
     });
     let run = |seed| {
-        let simulation = simulation(seed);
-        lock(&progress).begin(seed, &simulation);
-        let result = run_seed(plan, seed, simulation);
+        let build = || {
+            let simulation = simulation(seed);
+            lock(&progress).begin(seed, &simulation);
+            simulation
+        };
+        let result = run_seed(plan, seed, build);
         lock(&progress).end(seed, result.is_ok());
         has_failed.fetch_or(result.is_err(), Ordering::Relaxed);
         (seed, result)
@@ -184,10 +190,15 @@ fn run_plan(plan: &Plan, name: &str, simulation: &(impl Fn(u64) -> Simulation + 
     summary
 }
 
-fn run_seed(plan: &Plan, seed: u64, simulation: Simulation) -> Result<Report, SimulationError> {
+/// Runs one seed. Each run calls `build`, so that no run inherits the state of another.
+fn run_seed(
+    plan: &Plan,
+    seed: u64,
+    build: impl Fn() -> Simulation,
+) -> Result<Report, SimulationError> {
     let simulation = match &plan.reduced {
-        Some(reduced) => simulation.reduced_to(reduced),
-        None => simulation,
+        Some(reduced) => build().reduced_to(reduced),
+        None => build(),
     };
     match &plan.log {
         Some(filter) => {
@@ -195,7 +206,10 @@ fn run_seed(plan: &Plan, seed: u64, simulation: Simulation) -> Result<Report, Si
             tracing::subscriber::with_default(log, || simulation.run())
         }
         // Panic messages are suppressed here because the final report includes them.
-        None if seed == plan.seeds.start => quietly(|| simulation.run_twice()),
+        None if seed == plan.seeds.start => quietly(|| {
+            let first = simulation.run()?;
+            determinism::compare(&first, build).map(|()| first)
+        }),
         None => quietly(|| simulation.run()),
     }
 }
@@ -267,25 +281,70 @@ mod tests {
             package: Some("bank"),
             name: Some("it_balances"),
         };
-        let told = explain(&error, || fails_late(seed), &folder, &test);
+        let told = explain(&error, || fails_late(seed), Duration::MAX, &folder, &test);
         let lines: Vec<&str> = told.lines().collect();
-        assert!(lines[0].starts_with("seed 3 fails after 5"), "{told}");
+        assert!(lines[0].starts_with("seed 3 failed at 5"), "{told}");
         assert!(lines[0].ends_with("host alice failed: nobody is there"));
         assert_eq!(
             lines[1],
-            "it still fails with 0 of 2 faults, 1 of 9 operations, 1 of 3 hosts:"
+            "shrunk to 0 of 2 faults, 1 of 9 operations, 1 of 3 hosts:"
         );
         assert!(lines[2].ends_with("alice: look around"), "{told}");
-        let again =
-            "the whole run, with its log: SMALTI_SEED=3 cargo test -p bank -- --exact it_balances";
-        assert_eq!(lines[3], again);
+        assert!(lines[3].starts_with("the shrunk run failed at 5"), "{told}");
+        let again = "SMALTI_SEED=3 cargo test -p bank -- --exact it_balances\n";
+        assert!(told.contains(again), "{told}");
         let file = folder.join("it-balances-3.json");
-        assert!(lines[4].contains(&format!("SMALTI_REPLAY={} ", file.display())));
+        assert!(told.contains(&format!("SMALTI_REPLAY={} ", file.display())));
+        assert!(!told.contains("time limit"), "{told}");
 
         let replayed = plan(&[("SMALTI_REPLAY", file.to_str().unwrap())]);
         let (_, error) = run_plan(&replayed, "test", &fails_late).failed.unwrap();
         assert_eq!(error.report.operations.len(), 1);
+        let cut_short = explain(
+            &error,
+            || fails_late(seed).reduced_to(replayed.reduced.as_ref().unwrap()),
+            Duration::ZERO,
+            &folder,
+            &test,
+        );
+        assert!(
+            cut_short.contains("shrinking stopped at its time limit"),
+            "{cut_short}"
+        );
         std::fs::remove_dir_all(folder).unwrap();
+    }
+
+    #[test]
+    fn no_run_inherits_the_state_of_another() {
+        check(2, |seed| {
+            let starts = std::cell::Cell::new(0);
+            Simulation::new(seed).host("billing", move |_| {
+                assert_eq!(starts.replace(1), 0);
+                async { Ok(()) }
+            })
+        });
+    }
+
+    #[test]
+    fn a_failure_that_does_not_replay_is_reported_as_nondeterministic() {
+        let has_run = Arc::new(AtomicBool::new(false));
+        let fails_once = || {
+            let has_run = has_run.clone();
+            Simulation::new(7).host("a", move |_| match has_run.swap(true, Ordering::Relaxed) {
+                true => std::future::ready(Ok(())),
+                false => std::future::ready(Err("only once".into())),
+            })
+        };
+        let error = fails_once().run().unwrap_err();
+        let test = Test {
+            package: None,
+            name: None,
+        };
+        let report = explain(&error, fails_once, Duration::MAX, "unused".as_ref(), &test);
+        assert!(
+            report.contains("only once") && report.contains("not deterministic"),
+            "{report}"
+        );
     }
 
     #[test]

@@ -18,23 +18,33 @@ pub(super) struct Plan {
     pub(super) log: Option<String>,
     /// The seed is run with this alone.
     pub(super) reduced: Option<Reduced>,
+    /// The time limit for shrinking a failure.
+    pub(super) shrinking: Duration,
 }
+
+const SHRINKING: Duration = Duration::from_secs(20);
 
 impl Plan {
     pub(super) fn read(
         count: u64,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, String> {
+        let duration = |name| {
+            let parse = |text: String| {
+                parse_duration(&text).ok_or_else(|| {
+                    format!("{name}={text} is not a duration; use a form like 90s, 10m or 2h")
+                })
+            };
+            variable(name).map(parse).transpose()
+        };
         let mut plan = Self {
             seeds: 0..count,
             limit: None,
             log: None,
             reduced: None,
+            shrinking: duration("SMALTI_SHRINK")?.unwrap_or(SHRINKING),
         };
-        if let Some(text) = variable("SMALTI_FOR") {
-            let limit = parse_duration(&text).ok_or_else(|| {
-                format!("SMALTI_FOR={text} is no time: write it like 90s, 10m or 2h")
-            })?;
+        if let Some(limit) = duration("SMALTI_FOR")? {
             plan = Self {
                 seeds: 0..u64::MAX,
                 limit: Some(limit),
@@ -59,6 +69,7 @@ impl Plan {
                 limit: None,
                 log: log(),
                 reduced: Some(reduced),
+                ..plan
             });
         }
         if let Some(text) = variable("SMALTI_SEED") {
@@ -71,7 +82,7 @@ impl Plan {
                 seeds: seed..seed + 1,
                 limit: None,
                 log: log(),
-                reduced: None,
+                ..plan
             });
         }
         Ok(plan)
@@ -109,6 +120,7 @@ mod tests {
                 limit: limit.map(Duration::from_secs),
                 log: None,
                 reduced: None,
+                shrinking: SHRINKING,
             })
         };
         assert_eq!(plan(&[]), all(0..100, None));
@@ -130,6 +142,7 @@ mod tests {
             ("SMALTI_SEEDS", "0"),
             ("SMALTI_FOR", "10"),
             ("SMALTI_FOR", ""),
+            ("SMALTI_SHRINK", "long"),
             ("SMALTI_FOR", "9999999999999999999h"),
             ("SMALTI_REPLAY", "/nowhere.json"),
         ] {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::Report;
+use super::determinism::{Divergence, explain};
 
 /// A run has failed. Its report says what had happened until then.
 #[derive(Debug)]
@@ -88,23 +89,24 @@ pub enum Cause {
         /// The last entry that both have applied.
         entry: u64,
     },
-    /// The same run, repeated, was another: something in it draws on a clock or on randomness that the seed
-    /// does not decide.
-    #[error("the run cannot be replayed: its repetition differs within events {} to {}{}",
-        .first_divergence.start, .first_divergence.end, told(.events.as_deref()))]
+    /// Two runs of the same seed differ, because the application depends on a clock, on randomness
+    /// or on other state that the seed does not determine. The message lists the usual causes.
+    #[error(fmt = not_replayable)]
     NotReplayable {
-        /// Among which events the two first differ.
+        /// The numbers of the events among which the runs first differ.
         first_divergence: Range<u64>,
-        /// The first event that differed between two more runs, once as either had it: its number, time, host, kind, digest and text.
-        events: Option<Box<[String; 2]>>,
+        /// The first differing event, if further runs have reproduced the difference.
+        divergence: Option<Box<Divergence>>,
     },
     /// The simulation makes no sense as it is set up.
     #[error("the simulation cannot be set up: {0}")]
     Setup(String),
 }
 
-fn told(events: Option<&[String; 2]>) -> String {
-    events.map_or_else(String::new, |[one, other]| {
-        format!("\n  once: {one}\n  then: {other}")
-    })
+fn not_replayable(
+    events: &Range<u64>,
+    divergence: &Option<Box<Divergence>>,
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
+    explain(events, divergence.as_deref(), f)
 }

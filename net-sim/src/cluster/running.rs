@@ -103,6 +103,7 @@ impl<'a> Running<'a> {
             step: STEP_MAX,
             stepped_at: None,
             fabric: None,
+            variation: simulation.variation(),
             wire: Wire::default(),
             places: Places::default(),
             faults: FaultLayer::new(&streams, LinkFaults::default()),

@@ -15,7 +15,7 @@ use smalti_core::discovery::HostAddr;
 use smalti_core::network::Backend;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Clock, DhtKeys, Endpoint, EndpointConfig, Entropy,
-    LocalDiscovery, OpenStore, Presence, Spawner, Stores, Transport, run_blocking,
+    LocalDiscovery, OpenStore, Presence, Spawner, Stores, Transport, Variation, run_blocking,
 };
 
 use super::alarm::Alarm;
@@ -34,15 +34,18 @@ use crate::trace::{EventKind, digest};
 pub(super) struct SimRuntime {
     run: Run,
     life: Life,
+    variation: Variation,
     executor: tokio::runtime::Handle,
 }
 
 impl SimRuntime {
     /// The runtime of `life`, on whose executor this is called.
     pub(super) fn new(run: Run, life: Life) -> Self {
+        let variation = run.lock().variation;
         Self {
             run,
             life,
+            variation,
             executor: tokio::runtime::Handle::current(),
         }
     }
@@ -103,6 +106,10 @@ pub(super) async fn sleep_until(run: &Run, life: Life, deadline: Instant) {
 impl Entropy for SimRuntime {
     fn seed(&self, label: &str) -> [u8; 32] {
         self.run.lock().draw_seed(self.life, label)
+    }
+
+    fn variation(&self) -> Variation {
+        self.variation
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_core::discovery::PeerAddr;
 use smalti_core::network::{Backend, Error as NetworkError};
+use smalti_core::runtime::Variation;
 use smalti_core::{Network, NetworkBuilder};
 
 use super::control::Control;
@@ -24,6 +25,7 @@ use super::pulse::Pulse;
 use super::report::Report;
 use super::running::Running;
 use super::warm::WarmStart;
+use super::{determinism, variation};
 use crate::faults::{Fault, FaultPlan, FaultSchedule};
 use crate::names::Names;
 use crate::reduced::Reduced;
@@ -94,6 +96,7 @@ pub struct Simulation {
     pub(super) states_may_differ: bool,
     pub(super) has_tokio_timers: bool,
     pub(super) has_stable_keys: bool,
+    has_production_settings: bool,
     pub(super) warm_start: Option<WarmStart>,
     pub(super) script: Option<Script>,
     pub(super) duration: Duration,
@@ -131,6 +134,7 @@ impl Simulation {
             states_may_differ: false,
             has_tokio_timers: true,
             has_stable_keys: false,
+            has_production_settings: false,
             warm_start: None,
             script: None,
             duration: DURATION_DEFAULT,
@@ -202,6 +206,25 @@ impl Simulation {
     pub const fn with_stable_keys(mut self) -> Self {
         self.has_stable_keys = true;
         self
+    }
+
+    /// Runs the nodes with the default settings of production.
+    ///
+    /// By default, the seed selects a [`Variation`] with frequent snapshots, a short log, small
+    /// chunks and queues, and delayed writes, so that a short test reaches rarely executed code.
+    /// Use this method if a test measures performance or depends on the value of a default.
+    #[must_use]
+    pub const fn with_production_settings(mut self) -> Self {
+        self.has_production_settings = true;
+        self
+    }
+
+    /// Returns the default settings that the seed replaces.
+    pub(crate) fn variation(&self) -> Variation {
+        match self.has_production_settings {
+            true => Variation::default(),
+            false => variation::generate(&Streams::new(self.seed)),
+        }
     }
 
     /// Puts the host called `name` behind a router that translates its port, and lets in only some packets. Others reach its node through a
@@ -529,40 +552,21 @@ impl Simulation {
         Running::start(self, 0..0)?.with_recording().run()
     }
 
-    fn run_recording(&self, events: Range<u64>) -> Result<Report, SimulationError> {
+    pub(super) fn run_recording(&self, events: Range<u64>) -> Result<Report, SimulationError> {
         Running::start(self, events)?.run()
-    }
-
-    /// The first events in which two runs differ, of those numbered so. None where the runs do not differ this time.
-    fn first_difference(&self, events: &Range<u64>) -> Option<Box<[String; 2]>> {
-        let [one, other] = [(), ()].map(|()| match self.run_recording(events.clone()) {
-            Ok(report) => report.trace,
-            Err(error) => error.report.trace,
-        });
-        let lines = one.first_different_lines(&other)?;
-        Some(Box::new(lines.map(|line| line.trim().to_owned())))
     }
 
     /// Runs the simulation twice and compares the traces.
     ///
+    /// The second run sees any changes that the first run has made to state that the closures of
+    /// the hosts capture. If the test has such state, use [`check`](crate::check()), which builds
+    /// a new simulation for each run.
+    ///
     /// # Errors
-    /// As [`run`](Self::run), and [`Cause::NotReplayable`] where the traces differ.
+    /// Fails if the first run fails, or with [`Cause::NotReplayable`] if the traces differ.
     pub fn run_twice(&self) -> Result<Report, SimulationError> {
-        let (first, second) = (self.run()?, self.run()?);
-        match first.trace.first_divergence(&second.trace) {
-            None => Ok(first),
-            Some(first_divergence) => {
-                let events = self.first_difference(&first_divergence);
-                let cause = Cause::NotReplayable {
-                    first_divergence,
-                    events,
-                };
-                Err(SimulationError {
-                    cause,
-                    report: Box::new(second),
-                })
-            }
-        }
+        let first = self.run()?;
+        determinism::compare(&first, || self).map(|()| first)
     }
 
     fn add_network_host<F>(

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
+use smalti_core::runtime::Variation;
 
 use super::agreement::Agreement;
 use super::alarm::Reading;
@@ -41,6 +42,7 @@ pub(crate) struct RunState {
     /// When the running host's step began, by the clock of its executor. None while no host runs.
     pub(super) stepped_at: Option<Reading>,
     pub(super) streams: Streams,
+    pub(super) variation: Variation,
     pub(super) wire: Wire,
     /// The sockets of the applications, once one of them has used a socket.
     pub(super) fabric: Option<Fabric>,

@@ -13,7 +13,7 @@
 //! [`Endpoint::poll_transmit`], and wait until [`Endpoint::poll_timeout`].
 //!
 //! Loss is detected and round trips are measured after RFC 9002, sections 5 and 6. There is no congestion
-//! control: what is under way is bounded by [`IN_FLIGHT_MAX`].
+//! control. Flow control and timeouts use the same [`limits`] as the QUIC transport.
 
 mod connection;
 mod endpoint;
@@ -23,29 +23,17 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
 pub use endpoint::{DialFailure, Endpoint, Event, Handle, Transmit};
 pub use packet::{ConnectionId, DATAGRAM_LEN_MAX, PACKET_LEN_MAX};
+use smalti_core::runtime::limits::{self, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL};
 
-/// Silence after which a connection is closed.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an end that has nothing to say waits before it says so.
-pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// How long a dialer tries.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes that a stream's writer may be ahead of what the peer has acknowledged.
-pub const SEND_BUFFER_MAX: usize = 256 * 1024;
-/// Bytes of one stream that wait to be read, at most.
-pub const STREAM_WINDOW: u64 = 256 * 1024;
-/// Bytes of all streams of a connection that wait to be read, at most: as in the real transport, fifteen
-/// readers that have stopped do not hold back a sixteenth.
-pub const CONNECTION_WINDOW: u64 = 16 * STREAM_WINDOW;
-/// Streams that one end may have open at a time.
-pub const STREAMS_MAX: u64 = 256;
+const STREAMS_MAX: u64 = limits::STREAMS_MAX as u64;
+const STREAM_WINDOW: u64 = limits::STREAM_WINDOW as u64;
+const CONNECTION_WINDOW: u64 = limits::CONNECTION_WINDOW as u64;
+const SEND_WINDOW: u64 = limits::SEND_WINDOW as u64;
+/// Like quinn, a receiver grants new credit once it has freed this fraction of a limit.
+const CREDIT_FRACTION: u64 = 8;
 /// Datagrams that wait to be sent, or to be read, at most; the oldest goes.
-pub const DATAGRAMS_MAX: usize = 256;
-/// Bytes sent and neither acknowledged nor given up, at most.
-pub const IN_FLIGHT_MAX: usize = 512 * 1024;
+const DATAGRAMS_MAX: usize = 256;
 /// Connections of an endpoint, at most; dialers beyond hear nothing.
-pub const CONNECTIONS_MAX: usize = 4_096;
+const CONNECTIONS_MAX: usize = 4_096;

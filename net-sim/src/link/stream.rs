@@ -8,7 +8,7 @@ use smalti_base::wire::CloseCode;
 use smalti_core::runtime::StreamError;
 
 use super::ranges::Ranges;
-use super::{SEND_BUFFER_MAX, STREAM_WINDOW};
+use super::{CREDIT_FRACTION, STREAM_WINDOW};
 
 /// The sending half: the bytes from `base` on are kept until they are acknowledged.
 #[derive(Debug, Default)]
@@ -28,8 +28,6 @@ pub(super) struct SendHalf {
     pub(super) peer_max: u64,
     pub(super) stopped: Option<CloseCode>,
     reset: bool,
-    /// The writer has found no room, and was not told since that there may be some.
-    was_full: bool,
 }
 
 impl SendHalf {
@@ -40,8 +38,8 @@ impl SendHalf {
         }
     }
 
-    /// Takes whole chunks or a beginning of one; gives how many bytes, zero where there is no room.
-    pub(super) fn write(&mut self, chunks: &mut [Bytes]) -> Result<usize, StreamError> {
+    /// Accepts as many bytes as the stream's credit and `limit` allow, and returns their number.
+    pub(super) fn write(&mut self, chunks: &mut [Bytes], limit: u64) -> Result<usize, StreamError> {
         if let Some(code) = self.stopped {
             return Err(StreamError::Stopped(code));
         }
@@ -50,10 +48,8 @@ impl SendHalf {
         }
         let mut taken = 0;
         for chunk in chunks {
-            let room =
-                SEND_BUFFER_MAX - usize::try_from(self.end - self.base).unwrap_or(usize::MAX);
+            let room = (self.peer_max - self.end).min(limit - taken as u64) as usize;
             if room == 0 {
-                self.was_full = true;
                 break;
             }
             let part = chunk.split_to(room.min(chunk.len()));
@@ -65,6 +61,21 @@ impl SendHalf {
             self.chunks.push_back(part);
         }
         Ok(taken)
+    }
+
+    /// Returns whether the peer allows this stream to write more.
+    pub(super) fn has_credit(&self) -> bool {
+        self.end < self.peer_max
+    }
+
+    /// Returns the number of bytes that have been written but not sent.
+    pub(super) fn unsent(&self) -> u64 {
+        self.end - self.next
+    }
+
+    /// Returns the number of bytes that are retained until they are acknowledged.
+    pub(super) fn unacknowledged(&self) -> u64 {
+        if self.reset { 0 } else { self.end - self.base }
     }
 
     pub(super) fn finish(&mut self) {
@@ -104,13 +115,9 @@ impl SendHalf {
         self.next < self.end || self.fin_pending || self.lost.first().is_some()
     }
 
-    /// The next piece to send, of at most `len_max` bytes, of which at most `new_max` may be bytes never
-    /// sent before. Gives its offset, its data, whether it is the last, and how many bytes of it are new.
-    pub(super) fn next_piece(
-        &mut self,
-        len_max: usize,
-        new_max: u64,
-    ) -> Option<(u64, Bytes, bool, u64)> {
+    /// Returns the next piece to send, of at most `len_max` bytes: its offset, its data, whether it
+    /// ends the stream, and whether it is sent for the first time.
+    pub(super) fn next_piece(&mut self, len_max: usize) -> Option<(u64, Bytes, bool, bool)> {
         if self.reset || len_max == 0 {
             return None;
         }
@@ -119,22 +126,17 @@ impl SendHalf {
             self.lost.remove(lost.start..end);
             let fin = self.fin_pending && end == self.end;
             self.fin_pending &= !fin;
-            return Some((lost.start, self.copy(lost.start..end), fin, 0));
+            return Some((lost.start, self.copy(lost.start..end), fin, false));
         }
         let start = self.next;
-        let end = self
-            .end
-            .min(self.peer_max)
-            .min(start + new_max)
-            .min(start + len_max as u64);
-        let fin = self.fin_pending && end.max(start) == self.end;
+        let end = self.end.min(start + len_max as u64);
+        let fin = self.fin_pending && end == self.end;
         if end <= start && !fin {
             return None;
         }
         self.fin_pending &= !fin;
-        let end = end.max(start);
         self.next = end;
-        Some((start, self.copy(start..end), fin, end - start))
+        Some((start, self.copy(start..end), fin, end > start))
     }
 
     pub(super) fn acknowledge(&mut self, range: Range<u64>, fin: bool) {
@@ -151,11 +153,6 @@ impl SendHalf {
             self.acknowledged.pop_first();
             self.drop_until(first.end);
         }
-    }
-
-    /// Whether the writer may wait for what was just acknowledged: for room, or for all to arrive.
-    pub(super) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.was_full) || self.is_delivered()
     }
 
     pub(super) fn lose(&mut self, range: Range<u64>, fin: bool) {
@@ -390,7 +387,7 @@ impl RecvHalf {
             return None;
         }
         let max = self.read + STREAM_WINDOW;
-        (max >= self.max + STREAM_WINDOW / 2).then(|| {
+        (max >= self.max + STREAM_WINDOW / CREDIT_FRACTION).then(|| {
             self.max = max;
             max
         })

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -382,7 +383,7 @@ fn a_reader_that_does_not_read_holds_the_writer_back() {
         written += net.endpoints[A].write(a, stream, &mut chunks).unwrap();
         net.run(Duration::from_millis(100));
     }
-    assert_eq!(written as u64, STREAM_WINDOW + SEND_BUFFER_MAX as u64);
+    assert_eq!(written as u64, STREAM_WINDOW);
 }
 
 #[test]

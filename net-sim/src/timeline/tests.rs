@@ -14,7 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Writes to a map at 3 s and at 6 s, and fails at 8 s.
 async fn write_twice(network: Network) -> AppResult {
     let map = Map::<u32, u32>::builder(&network, STOCK);
-    let (map, ()) = tokio::join!(map.online_writer(), sleep(3 * SECOND));
+    let (map, ()) = futures_util::future::join(map.online_writer(), sleep(3 * SECOND)).await;
     let map = map?;
     let write = async {
         assert!(operation_enabled("restock"));

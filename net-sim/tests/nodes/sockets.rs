@@ -50,7 +50,7 @@ fn ping_after<F: Future<Output = ()> + 'static>(
             control.sleep(SECOND).await;
             fault(control).await;
         });
-        configure(simulation).run().unwrap();
+        configure(simulation).run().expect("the run passes");
     }
 }
 

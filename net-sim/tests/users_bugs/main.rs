@@ -2,12 +2,14 @@
 
 #![expect(
     clippy::disallowed_methods,
+    clippy::disallowed_types,
     reason = "applications keep time by tokio, as in production"
 )]
 
 mod leases;
 mod messages;
 mod shared;
+mod swarm;
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -50,7 +52,7 @@ fn finds(words: &str, simulation: impl Fn(u64) -> Simulation + Sync) {
         lines.next().is_some_and(|line| line.contains(words)),
         "{told}"
     );
-    let left = lines.find_map(|line| line.strip_prefix("it still fails with "));
+    let left = lines.find_map(|line| line.strip_prefix("shrunk to "));
     let left = left.expect("it says what the failure takes");
     let count = |what: &str| {
         let part = left.split(", ").find(|part| part.contains(what));

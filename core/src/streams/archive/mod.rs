@@ -237,9 +237,9 @@ impl Archive {
     /// Waits for more messages, unless there are many or somebody waits for those that are there.
     async fn gather(&self, begun: Instant, writing: &Writing) {
         let is_wanted = || self.wanted.load(Ordering::Relaxed) > self.state.borrow().synced();
-        let pause = self
-            .runtime
-            .sleep_until(begun + SYNC_INTERVAL, "batch of a history");
+        let delay = self.runtime.variation().write_delay.unwrap_or_default();
+        let due = (begun + SYNC_INTERVAL).max(self.runtime.now() + delay);
+        let pause = self.runtime.sleep_until(due, "batch of a history");
         let mut pause = pin!(pause);
         while !is_wanted() && writing.fanout.waiting(Follower::Disk) < WRITE_LEN as u64 {
             crate::select! {

@@ -1,5 +1,6 @@
 //! Hosts, faults and failures, with applications on the bare runtime.
 
+mod limits;
 mod nodes;
 
 use std::future::poll_fn;
@@ -595,15 +596,20 @@ fn what_the_seed_does_not_decide_is_found_by_running_twice() {
     });
     let cause = simulation.run_twice().unwrap_err().cause;
     let Cause::NotReplayable {
-        events: Some(events),
+        divergence: Some(divergence),
         ..
     } = &cause
     else {
         panic!("{cause}");
     };
-    // The timer of the one run, and that of the other, which began later.
-    assert!(events.iter().all(|it| it.contains(" n0 ")), "{cause}");
-    assert_ne!(events[0], events[1]);
+    // The third and the fourth run locate the difference, and the third sleeps for 20 ms.
+    assert_eq!(divergence.host.as_deref(), Some("a"));
+    assert_eq!(divergence.time, Duration::from_millis(20).into());
+    let text = cause.to_string();
+    assert!(
+        text.contains("on host a at 0.020 s") && text.contains("HashMap"),
+        "{text}"
+    );
     assert!(echo_and_insist(1, 3).run_twice().is_ok());
 }
 

@@ -2,7 +2,7 @@
 
 mod recovery;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::packet::{
 };
 use super::ranges::Ranges;
 use super::stream::{RecvHalf, SendHalf};
-use super::{CONNECTION_WINDOW, DATAGRAMS_MAX, IN_FLIGHT_MAX, STREAMS_MAX};
+use super::{CONNECTION_WINDOW, CREDIT_FRACTION, DATAGRAMS_MAX, SEND_WINDOW, STREAMS_MAX};
 
 /// What a packet's own numbers take, at most.
 const HEADER_LEN: usize = 48;
@@ -56,7 +56,6 @@ enum Sent {
 struct SentPacket {
     number: u64,
     at: Instant,
-    len: usize,
     contents: Vec<Sent>,
 }
 
@@ -119,9 +118,13 @@ pub(in crate::link) struct Connection {
     max_streams: u64,
     opened_by_peer: u64,
     incoming: VecDeque<u64>,
-    /// Bytes sent of all streams, and how many the peer allows.
-    sent_bytes: u64,
+    /// The number of bytes written to all streams, and the number that the peer allows.
+    written_bytes: u64,
     peer_max_data: u64,
+    /// The number of written bytes that the peer has not acknowledged.
+    unacknowledged: u64,
+    /// The streams whose last write was incomplete.
+    blocked: BTreeSet<u64>,
     /// Bytes received of all streams, how many of them are read or given up, and how many are allowed.
     received_bytes: u64,
     consumed_bytes: u64,
@@ -139,7 +142,6 @@ pub(in crate::link) struct Connection {
     lost: VecDeque<SentPacket>,
     /// By how many packets one may be late before it is taken for lost.
     reordering: u64,
-    in_flight: usize,
     largest_acknowledged: Option<u64>,
     received: Ranges,
     acks: Acks,
@@ -178,7 +180,9 @@ impl Connection {
             max_streams: STREAMS_MAX,
             opened_by_peer: 0,
             incoming: VecDeque::new(),
-            sent_bytes: 0,
+            written_bytes: 0,
+            unacknowledged: 0,
+            blocked: BTreeSet::new(),
             peer_max_data: CONNECTION_WINDOW,
             received_bytes: 0,
             consumed_bytes: 0,
@@ -191,7 +195,6 @@ impl Connection {
             sent: VecDeque::new(),
             lost: VecDeque::new(),
             reordering: REORDERING_PACKETS,
-            in_flight: 0,
             largest_acknowledged: None,
             received: Ranges::default(),
             acks: Acks::default(),
@@ -229,11 +232,34 @@ impl Connection {
         id: u64,
         chunks: &mut [Bytes],
     ) -> Result<usize, StreamError> {
-        self.streams
-            .get_mut(&id)
-            .ok_or(StreamError::Closed)?
-            .send
-            .write(chunks)
+        let limit = self.write_limit();
+        let stream = self.streams.get_mut(&id).ok_or(StreamError::Closed)?;
+        let taken = stream.send.write(chunks, limit)?;
+        self.written_bytes += taken as u64;
+        self.unacknowledged += taken as u64;
+        if chunks.iter().any(|chunk| !chunk.is_empty()) {
+            self.blocked.insert(id);
+        }
+        Ok(taken)
+    }
+
+    /// Returns the number of bytes that the connection's credit and send window allow.
+    fn write_limit(&self) -> u64 {
+        (self.peer_max_data - self.written_bytes).min(SEND_WINDOW - self.unacknowledged)
+    }
+
+    /// Notifies the writers of the blocked streams that can write again.
+    fn unblock(&mut self) {
+        if self.write_limit() == 0 {
+            return;
+        }
+        self.blocked.retain(|id| {
+            let is_blocked = self.streams.get(id).is_some_and(|it| !it.send.has_credit());
+            if !is_blocked {
+                self.notices.push_back(Notice::Writable(*id));
+            }
+            is_blocked
+        });
     }
 
     pub(in crate::link) fn finish(&mut self, id: u64) {
@@ -246,7 +272,10 @@ impl Connection {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
+        let (unsent, unacknowledged) = (stream.send.unsent(), stream.send.unacknowledged());
         if let Some(len) = stream.send.reset() {
+            self.written_bytes -= unsent;
+            self.unacknowledged -= unacknowledged;
             self.control.push_back(Frame::Reset { id, code, len });
         }
         self.remove_if_done(id);
@@ -401,6 +430,7 @@ impl Connection {
         for frame in frames {
             self.receive_frame(now, frame)?;
         }
+        self.unblock();
         Ok(())
     }
 
@@ -515,9 +545,7 @@ impl Connection {
         if self.acks.wanted_at.is_some() {
             room -= 12 + self.received.len().min(ACK_RANGES_MAX) * 20;
         }
-        if self.in_flight < IN_FLIGHT_MAX {
-            self.fill(&mut frames, &mut contents, &mut room);
-        }
+        self.fill(&mut frames, &mut contents, &mut room);
         if std::mem::take(&mut self.ping) && frames.is_empty() {
             frames.push(Frame::Ping);
         }
@@ -534,12 +562,9 @@ impl Connection {
         let number = self.next_number;
         self.next_number += 1;
         if is_answered {
-            let len = PACKET_LEN_MAX - room;
-            self.in_flight += len;
             self.sent.push_back(SentPacket {
                 number,
                 at: now,
-                len,
                 contents,
             });
             self.last_said = now;
@@ -584,12 +609,10 @@ impl Connection {
                     self.turn = id;
                     return;
                 }
-                let new_max = self.peer_max_data - self.sent_bytes;
-                while let Some((offset, data, fin, new)) = stream
+                while let Some((offset, data, fin, is_new)) = stream
                     .send
-                    .next_piece(room.saturating_sub(STREAM_FRAME_OVERHEAD), new_max)
+                    .next_piece(room.saturating_sub(STREAM_FRAME_OVERHEAD))
                 {
-                    self.sent_bytes += new;
                     *room -= STREAM_FRAME_OVERHEAD + data.len();
                     contents.push(Sent::Stream(id, offset..offset + data.len() as u64, fin));
                     frames.push(Frame::Stream {
@@ -598,7 +621,7 @@ impl Connection {
                         fin,
                         data,
                     });
-                    if *room <= STREAM_FRAME_OVERHEAD || new > 0 {
+                    if *room <= STREAM_FRAME_OVERHEAD || is_new {
                         break;
                     }
                 }
@@ -611,7 +634,7 @@ impl Connection {
     fn consume(&mut self, len: u64) {
         self.consumed_bytes += len;
         let max = self.consumed_bytes + CONNECTION_WINDOW;
-        if max >= self.max_data + CONNECTION_WINDOW / 2 {
+        if max >= self.max_data + CONNECTION_WINDOW / CREDIT_FRACTION {
             self.max_data = max;
             self.control.push_back(Frame::MaxData(max));
         }
@@ -625,8 +648,10 @@ impl Connection {
         self.streams.remove(&id);
         if id % 2 != self.next_stream % 2 {
             self.max_streams += 1;
-            // Told in halves, as credit is.
-            if self.max_streams.is_multiple_of(STREAMS_MAX / 2) {
+            if self
+                .max_streams
+                .is_multiple_of(STREAMS_MAX / CREDIT_FRACTION)
+            {
                 self.control.push_back(Frame::MaxStreams(self.max_streams));
             }
         }

@@ -58,18 +58,17 @@ impl Connection {
         if largest >= self.next_number {
             return;
         }
-        let in_flight = self.in_flight;
+        let in_flight = self.sent.len();
         for &(first, last) in ranges.iter().filter(|(first, last)| first <= last) {
             self.arrived_late(largest, &(first..=last));
             while let Some(packet) = take_first(&mut self.sent, &(first..=last)) {
-                self.in_flight -= packet.len;
                 if packet.number == largest {
                     self.measure(now.since(packet.at).saturating_sub(delay));
                 }
                 self.acknowledge_contents(packet.contents);
             }
         }
-        if self.in_flight == in_flight {
+        if self.sent.len() == in_flight {
             return;
         }
         self.probes = 0;
@@ -107,8 +106,10 @@ impl Connection {
 
     pub(super) fn acknowledge_stream(&mut self, id: u64, range: Range<u64>, fin: bool) {
         if let Some(stream) = self.streams.get_mut(&id) {
+            let before = stream.send.unacknowledged();
             stream.send.acknowledge(range, fin);
-            if stream.send.take_news() {
+            self.unacknowledged -= before - stream.send.unacknowledged();
+            if stream.send.is_delivered() {
                 self.notices.push_back(Notice::Writable(id));
                 self.remove_if_done(id);
             }
@@ -117,7 +118,6 @@ impl Connection {
 
     fn lose_oldest(&mut self) {
         if let Some(packet) = self.sent.pop_front() {
-            self.in_flight -= packet.len;
             self.send_again(packet.contents.clone());
             self.lost.push_back(packet);
             if self.lost.len() > LOST_KEPT {

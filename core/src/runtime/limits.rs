@@ -1,0 +1,27 @@
+//! The default limits and timeouts of a transport.
+//!
+//! The QUIC transport and the simulator's transport both read these values, so that an application
+//! meets the same limits in a simulation as in production.
+
+use smalti_base::time::Duration;
+
+/// The time after which a dial or an incoming handshake fails.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time without any received packet after which a connection is closed.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The idle time after which a connection sends a keep-alive packet.
+pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The maximum number of open streams that each end of a connection may have started.
+pub const STREAMS_MAX: u32 = 4_096;
+
+/// The maximum number of bytes of one stream that have been written but not read.
+pub const STREAM_WINDOW: u32 = 1 << 20;
+
+/// The maximum number of bytes of all streams of a connection that have been written but not read.
+pub const CONNECTION_WINDOW: u32 = 16 << 20;
+
+/// The maximum number of bytes of a connection that have been written but not acknowledged.
+pub const SEND_WINDOW: u32 = 1 << 20;

@@ -1,0 +1,71 @@
+//! Smaller defaults with which a simulation reaches rarely executed code.
+
+use smalti_base::time::Duration;
+use smalti_consensus::Config;
+
+/// Replacements for default settings that would hide rare code paths from a short test.
+///
+/// For example, a group takes its first snapshot after 16,384 log entries, so a test with 100 writes
+/// would never restore one. The simulator derives a variation from its seed. A field that is `None`
+/// keeps the production default, and a variation never replaces a non-default value that the
+/// application has set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Variation {
+    /// Replaces [`snapshot_interval`](Config::snapshot_interval).
+    pub snapshot_interval: Option<u64>,
+    /// Replaces [`log_window`](Config::log_window).
+    pub log_window: Option<u64>,
+    /// Replaces [`fetch_batch_size`](Config::fetch_batch_size).
+    pub fetch_batch_size: Option<u32>,
+    /// The length of the chunks of a small snapshot, in bytes.
+    pub chunk_len: Option<usize>,
+    /// The number of messages in the queue of a stream's producer or consumer.
+    pub queue_len: Option<usize>,
+    /// The minimum time for which a durable history buffers a message before writing it, unless
+    /// the application waits for the write.
+    pub write_delay: Option<Duration>,
+}
+
+impl Variation {
+    /// Replaces the settings in `config` that have their default values.
+    pub(crate) fn apply_to(&self, config: &mut Config) {
+        fn replace<T: Copy + PartialEq>(value: &mut T, default: T, varied: Option<T>) {
+            *value = varied.filter(|_| *value == default).unwrap_or(*value);
+        }
+        let default = Config::default();
+        replace(
+            &mut config.snapshot_interval,
+            default.snapshot_interval,
+            self.snapshot_interval,
+        );
+        replace(&mut config.log_window, default.log_window, self.log_window);
+        replace(
+            &mut config.fetch_batch_size,
+            default.fetch_batch_size,
+            self.fetch_batch_size,
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_default_values_are_replaced() {
+        let variation = Variation {
+            snapshot_interval: Some(8),
+            log_window: Some(2),
+            ..Variation::default()
+        };
+        let mut config = Config::default().with_log_window(100);
+        variation.apply_to(&mut config);
+        assert_eq!(
+            config,
+            Config::default()
+                .with_log_window(100)
+                .with_snapshot_interval(8)
+        );
+    }
+}

@@ -1,0 +1,108 @@
+//! Detects and explains runs that the seed does not determine.
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::ops::Range;
+
+use super::{Cause, Report, Simulation, SimulationError};
+use crate::time::SimTime;
+use crate::trace::Trace;
+
+/// The number of additional runs that may be used to locate a divergence.
+const ATTEMPTS: usize = 6;
+
+const CAUSES: &str = "\
+the usual causes are:
+  - iterating over a `HashMap` or `HashSet`: use `BTreeMap` or `BTreeSet`
+  - `tokio::select!`: add `biased;`, or build with `RUSTFLAGS=\"--cfg tokio_unstable\"`
+  - several receivers of one `tokio::sync::watch` channel, which wake in random order
+  - `std::time` or an unseeded generator, as in `Uuid::new_v4`: use `Network::clock` and the seed
+  - threads, `spawn_blocking`, real files or real sockets
+  - state that outlives a run, such as a `static`: create it inside the closure of `check`";
+
+/// The first event in which two runs of the same seed differ.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Divergence {
+    /// The host of the event, or `None` for a fault or an event of the script.
+    pub host: Option<String>,
+    /// The simulated time of the event.
+    pub time: SimTime,
+    /// The event in each of the two runs, as a line of the [trace](Trace::lines).
+    pub events: [String; 2],
+}
+
+/// Formats the message of [`Cause::NotReplayable`].
+pub(super) fn explain(
+    events: &Range<u64>,
+    divergence: Option<&Divergence>,
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
+    write!(f, "the run is not deterministic: ")?;
+    match divergence {
+        Some(Divergence { host, time, events }) => {
+            let host = host
+                .as_deref()
+                .map_or("in the script".to_owned(), |it| format!("on host {it}"));
+            writeln!(
+                f,
+                "two runs of this seed first differ {host} at {} s",
+                time.in_millis()
+            )?;
+            writeln!(f, "  one run:   {}\n  other run: {}", events[0], events[1])?;
+        }
+        None => writeln!(
+            f,
+            "two runs of this seed differ between events {} and {}, but later runs were identical",
+            events.start, events.end
+        )?,
+    }
+    f.write_str(CAUSES)
+}
+
+/// Repeats the run that produced `first`, and fails if the trace differs.
+///
+/// `simulation` is called once for each run.
+pub(crate) fn compare<S: Borrow<Simulation>>(
+    first: &Report,
+    simulation: impl Fn() -> S,
+) -> Result<(), SimulationError> {
+    let run = |recorded: Range<u64>| match simulation().borrow().run_recording(recorded) {
+        Ok(report) => Box::new(report),
+        Err(error) => error.report,
+    };
+    let report = run(0..0);
+    let Some(first_divergence) = first.trace.first_divergence(&report.trace) else {
+        return Ok(());
+    };
+    // A run that has ended earlier than the other differs in the event after its last one.
+    let recorded = first_divergence.start..first_divergence.end + 1;
+    let base = run(recorded.clone());
+    let divergence = (0..ATTEMPTS)
+        .find_map(|_| locate(&base.trace, &run(recorded.clone()).trace, &base.hosts))
+        .map(Box::new);
+    let cause = Cause::NotReplayable {
+        first_divergence,
+        divergence,
+    };
+    Err(SimulationError { cause, report })
+}
+
+fn locate(one: &Trace, other: &Trace, hosts: &[String]) -> Option<Divergence> {
+    let len = one.lines().len().max(other.lines().len());
+    let index = (0..len).find(|index| one.lines().get(*index) != other.lines().get(*index))?;
+    // The earlier event is missing from the other run, so its host has behaved differently.
+    let (time, node) = [one, other]
+        .iter()
+        .filter_map(|it| it.origin(index))
+        .min()?;
+    let line = |trace: &Trace| match trace.lines().get(index) {
+        Some(line) => line.trim().to_owned(),
+        None => "the run has ended".to_owned(),
+    };
+    Some(Divergence {
+        host: hosts.get(node.0 as usize).cloned(),
+        time,
+        events: [one, other].map(line),
+    })
+}

@@ -1,0 +1,125 @@
+//! Both transports enforce the same limits.
+
+use smalti_core::runtime::SendStream;
+use smalti_core::runtime::limits::{
+    CONNECTION_WINDOW, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL, SEND_WINDOW,
+    STREAM_WINDOW, STREAMS_MAX,
+};
+
+use super::*;
+use crate::timeout;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Accepts one connection and all its streams, and never reads.
+async fn hoard(runtime: Arc<dyn Backend>) -> AppResult {
+    let endpoint = bind(&*runtime, 0).await;
+    let connection = endpoint.accept().await.ok_or("closed")?;
+    runtime.spawn(
+        "hoard",
+        Box::pin(async move {
+            let (_endpoint, mut streams) = (endpoint, Vec::new());
+            while let Ok(stream) = connection.accept().await {
+                streams.push(stream);
+            }
+        }),
+    );
+    Ok(())
+}
+
+/// Runs `client` against [`hoard`] on each transport. The hosts are partitioned at `partition_at`.
+fn on_each<F: Future<Output = AppResult> + 'static>(
+    partition_at: Option<Duration>,
+    client: fn(Arc<dyn Backend>, Arc<dyn Connection>) -> F,
+) {
+    run_over_each(|| {
+        let simulation = Simulation::new(1).host_on_runtime("server", hoard);
+        let simulation = simulation.host_on_runtime("client", move |runtime| async move {
+            let endpoint = bind(&*runtime, 1).await;
+            client(runtime, dial(&*endpoint, 0).await?).await
+        });
+        simulation.script(move |control| async move {
+            if let Some(at) = partition_at {
+                control.sleep(at).await;
+                control.partition("server", "client");
+            }
+        })
+    });
+}
+
+/// Writes until the stream has been blocked for a second, and returns the number of bytes.
+async fn fill(send: &mut dyn SendStream) -> u32 {
+    let mut total = 0;
+    loop {
+        let mut chunks = [Bytes::from_static(&[7; 65_536])];
+        match timeout(SECOND, poll_fn(|cx| send.poll_write(cx, &mut chunks))).await {
+            Some(written) => total += written.expect("the stream is open") as u32,
+            None => return total,
+        }
+    }
+}
+
+#[test]
+fn the_number_of_streams() {
+    on_each(None, |_, connection| async move {
+        let mut streams = Vec::new();
+        while let Some(opened) = timeout(SECOND, connection.open()).await {
+            let (mut send, recv) = opened?;
+            poll_fn(|cx| send.poll_write(cx, &mut [Bytes::from_static(b"x")])).await?;
+            streams.push((send, recv));
+        }
+        assert_eq!(streams.len(), STREAMS_MAX as usize);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_stream_window_and_the_connection_window() {
+    on_each(None, |_, connection| async move {
+        let mut streams = Vec::new();
+        for _ in 0..CONNECTION_WINDOW / STREAM_WINDOW {
+            let (mut send, recv) = connection.open().await?;
+            assert_eq!(fill(&mut *send).await, STREAM_WINDOW);
+            streams.push((send, recv));
+        }
+        assert_eq!(fill(&mut *connection.open().await?.0).await, 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_send_window() {
+    on_each(Some(SECOND), |runtime, connection| async move {
+        sleep(&*runtime, 2 * SECOND).await;
+        let (mut first, mut second) = (connection.open().await?, connection.open().await?);
+        let written = fill(&mut *first.0).await + fill(&mut *second.0).await;
+        assert_eq!(written, SEND_WINDOW);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_keep_alive_interval_and_the_idle_timeout() {
+    const PARTITION: Duration = Duration::from_secs(30);
+    on_each(Some(PARTITION), |runtime, connection| async move {
+        connection.closed().await;
+        // QUIC restarts the idle timer once more, when it sends the first unanswered keep-alive.
+        let expected = IDLE_TIMEOUT - KEEP_ALIVE_INTERVAL..=IDLE_TIMEOUT + KEEP_ALIVE_INTERVAL;
+        let after = runtime.now().since(Instant::ZERO + PARTITION);
+        assert!(expected.contains(&after), "{after:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_handshake_timeout() {
+    run_over_each(|| {
+        Simulation::new(1).host_on_runtime("alone", |runtime| async move {
+            let endpoint = bind(&*runtime, 0).await;
+            assert!(dial(&*endpoint, 1).await.is_err());
+            let after = runtime.now().since(Instant::ZERO);
+            assert!(after.abs_diff(HANDSHAKE_TIMEOUT) < SECOND / 10, "{after:?}");
+            Ok(())
+        })
+    });
+}
