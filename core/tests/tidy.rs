@@ -261,7 +261,7 @@ fn source_files_have_one_job() {
 fn every_package_takes_the_lints_of_the_workspace() {
     for File { path, text } in files(".", &["/Cargo.toml"]) {
         assert!(
-            text.contains("[lints]\nworkspace = true"),
+            text.contains("\n[workspace]\n") || text.contains("[lints]\nworkspace = true"),
             "{path} does not"
         );
     }

@@ -128,20 +128,23 @@ fn main() {
 /// Five nodes that share a map, to which one of them writes ten times a second.
 fn group(how: &str, configure: Configure) {
     const ID: StoreId = unique_id!("map of the benchmark");
-    let simulation = (0..5).fold(Simulation::new(1), |simulation, number| {
-        simulation.host(&format!("host-{number}"), move |network| async move {
-            let map = Map::<u32, u32>::builder(&network, ID)
-                .online_writer()
-                .await?;
-            for count in 0..1_000 {
-                if number == 0 {
-                    map.insert(count % 10, count).await?;
+    let simulation = (0..5).fold(
+        Simulation::new(1).with_production_settings(),
+        |simulation, number| {
+            simulation.host(&format!("host-{number}"), move |network| async move {
+                let map = Map::<u32, u32>::builder(&network, ID)
+                    .online_writer()
+                    .await?;
+                for count in 0..1_000 {
+                    if number == 0 {
+                        map.insert(count % 10, count).await?;
+                    }
+                    smalti_sim::sleep(Duration::from_millis(100)).await;
                 }
-                smalti_sim::sleep(Duration::from_millis(100)).await;
-            }
-            Ok(())
-        })
-    });
+                Ok(())
+            })
+        },
+    );
     measure(&format!("5 hosts with a map{how}"), &configure(simulation));
 }
 
@@ -193,18 +196,21 @@ fn warm_start() {
 /// Nodes that find each other and then have nothing to do but to stay in touch.
 fn cluster(how: &str, configure: Configure) {
     for hosts in [2, 4, 8, 10, 16] {
-        let simulation = (0..hosts).fold(Simulation::new(1), |simulation, number| {
-            simulation.host(
-                &format!("host-{number}"),
-                move |network: Network| async move {
-                    let mut catalog = network.discovery().catalog_watch();
-                    catalog
-                        .wait_for(|catalog| catalog.peers_count() == hosts - 1)
-                        .await?;
-                    Ok(())
-                },
-            )
-        });
+        let simulation = (0..hosts).fold(
+            Simulation::new(1).with_production_settings(),
+            |simulation, number| {
+                simulation.host(
+                    &format!("host-{number}"),
+                    move |network: Network| async move {
+                        let mut catalog = network.discovery().catalog_watch();
+                        catalog
+                            .wait_for(|catalog| catalog.peers_count() == hosts - 1)
+                            .await?;
+                        Ok(())
+                    },
+                )
+            },
+        );
         let simulation = configure(simulation)
             .duration(Duration::from_secs(120))
             .script(|control| async move { control.sleep(Duration::from_secs(100)).await });

@@ -24,7 +24,9 @@ fn follow(map: &mut BTreeMap<u32, u32>, change: &MapChange<u32, u32>) {
 
 #[test]
 fn who_follows_the_changes_comes_to_the_contents() {
+    // A reader that catches up from a snapshot would lag.
     let simulation = Simulation::new(121)
+        .with_production_settings()
         .service("a", |network| async move {
             let map = Numbers::builder(&network, ID).online_writer().await?;
             for round in 0..50 {

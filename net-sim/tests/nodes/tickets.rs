@@ -97,7 +97,9 @@ fn a_stream_is_for_those_whose_ticket_is_their_own() {
 #[test]
 fn a_ticket_that_is_renewed_disconnects_nobody_and_one_that_expires_does() {
     check(10, |seed| {
+        // The end of the subscription follows 50 unread messages, which must fit into the queue.
         Simulation::new(seed)
+            .with_production_settings()
             .service("producer", produce)
             .host("consumer", |network| async move {
                 let life = Duration::from_secs(20);

@@ -27,6 +27,9 @@ use super::{CONNECTION_WINDOW, CREDIT_FRACTION, DATAGRAMS_MAX, SEND_WINDOW, STRE
 /// What a packet's own numbers take, at most.
 const HEADER_LEN: usize = 48;
 
+/// The maximum number of bytes in flight. A fixed window stands in for congestion control.
+const CONGESTION_WINDOW: usize = 512 << 10;
+
 /// For so long one packet waits to be acknowledged, at most.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(25);
 
@@ -56,6 +59,7 @@ enum Sent {
 struct SentPacket {
     number: u64,
     at: Instant,
+    len: usize,
     contents: Vec<Sent>,
 }
 
@@ -142,6 +146,7 @@ pub(in crate::link) struct Connection {
     lost: VecDeque<SentPacket>,
     /// By how many packets one may be late before it is taken for lost.
     reordering: u64,
+    in_flight: usize,
     largest_acknowledged: Option<u64>,
     received: Ranges,
     acks: Acks,
@@ -195,6 +200,7 @@ impl Connection {
             sent: VecDeque::new(),
             lost: VecDeque::new(),
             reordering: REORDERING_PACKETS,
+            in_flight: 0,
             largest_acknowledged: None,
             received: Ranges::default(),
             acks: Acks::default(),
@@ -545,7 +551,9 @@ impl Connection {
         if self.acks.wanted_at.is_some() {
             room -= 12 + self.received.len().min(ACK_RANGES_MAX) * 20;
         }
-        self.fill(&mut frames, &mut contents, &mut room);
+        if self.in_flight < CONGESTION_WINDOW {
+            self.fill(&mut frames, &mut contents, &mut room);
+        }
         if std::mem::take(&mut self.ping) && frames.is_empty() {
             frames.push(Frame::Ping);
         }
@@ -562,9 +570,12 @@ impl Connection {
         let number = self.next_number;
         self.next_number += 1;
         if is_answered {
+            let len = PACKET_LEN_MAX - room;
+            self.in_flight += len;
             self.sent.push_back(SentPacket {
                 number,
                 at: now,
+                len,
                 contents,
             });
             self.last_said = now;

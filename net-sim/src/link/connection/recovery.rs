@@ -58,17 +58,18 @@ impl Connection {
         if largest >= self.next_number {
             return;
         }
-        let in_flight = self.sent.len();
+        let in_flight = self.in_flight;
         for &(first, last) in ranges.iter().filter(|(first, last)| first <= last) {
             self.arrived_late(largest, &(first..=last));
             while let Some(packet) = take_first(&mut self.sent, &(first..=last)) {
+                self.in_flight -= packet.len;
                 if packet.number == largest {
                     self.measure(now.since(packet.at).saturating_sub(delay));
                 }
                 self.acknowledge_contents(packet.contents);
             }
         }
-        if self.sent.len() == in_flight {
+        if self.in_flight == in_flight {
             return;
         }
         self.probes = 0;
@@ -118,6 +119,7 @@ impl Connection {
 
     fn lose_oldest(&mut self) {
         if let Some(packet) = self.sent.pop_front() {
+            self.in_flight -= packet.len;
             self.send_again(packet.contents.clone());
             self.lost.push_back(packet);
             if self.lost.len() > LOST_KEPT {
