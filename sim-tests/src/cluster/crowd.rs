@@ -10,6 +10,7 @@ use futures_util::SinkExt;
 use futures_util::future::join_all;
 use smalti_base::id::PeerId;
 use smalti_core::network::CloseCode;
+use smalti_core::runtime::limits::STREAM_WINDOW;
 use smalti_core::streams::{ProducerEvent, Raw};
 use smalti_core::{Consumer, Network};
 use smalti_sim::rng::{Streams, below};
@@ -27,28 +28,26 @@ struct Size {
     hosts: Nodes,
     /// So many consumers take everything, and one nothing.
     takers: usize,
-    /// More than these bytes are never on their way to one consumer: what the connections hold of a stream at both
-    /// ends, and its shares of the queues.
-    under_way_max: usize,
     /// How long all may take.
     limit: Duration,
 }
 
+/// An upper bound of the unread bytes that the transport and the queues accept for one consumer.
+const IN_FLIGHT_MAX: usize = STREAM_WINDOW as usize + (256 << 10);
+
 const FAST_DEPTH: Size = Size {
     hosts: HOSTS,
     takers: 499,
-    under_way_max: 640 * 1_024,
     limit: Duration::from_secs(120),
 };
 
-/// QUIC holds more of a stream, and is slow where packets overtake each other.
+/// QUIC is slow if packets are reordered.
 const FULL_STACK: Size = Size {
     hosts: Nodes {
         default: HOSTS.min,
         ..HOSTS
     },
     takers: 39,
-    under_way_max: 1_280 * 1_024,
     limit: Duration::from_secs(1_200),
 };
 
@@ -126,7 +125,7 @@ fn draw(streams: &Streams, size: Size) -> Load {
     let mut rng = streams.stream("load");
     let len = 1_024 + below(&mut rng, 20_000) as usize;
     let buffer = 1 + below(&mut rng, 4) as usize;
-    let messages = (size.under_way_max / len + 2 * buffer) as u64;
+    let messages = (IN_FLIGHT_MAX / len + 2 * buffer) as u64;
     Load {
         consumers: size.takers + 1,
         messages,
