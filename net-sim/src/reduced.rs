@@ -60,6 +60,7 @@ pub(crate) fn smallest(
     let hosts: Vec<_> = (0..).take(hosts).map(NodeIndex).collect();
     let mut runs = Runs {
         kind: kind_of(&error.cause.to_string()),
+        is_timeout: matches!(error.cause, Cause::Timeout { .. }),
         simulation: &simulation,
         is_over: &is_over,
     };
@@ -70,6 +71,7 @@ pub(crate) fn smallest(
 /// Runs of a simulation, which are to fail in one way.
 struct Runs<'a> {
     kind: String,
+    is_timeout: bool,
     simulation: &'a dyn Fn() -> Simulation,
     is_over: &'a dyn Fn() -> bool,
 }
@@ -83,6 +85,10 @@ impl Runner for Runs<'_> {
 
     fn is_over(&self) -> bool {
         (self.is_over)()
+    }
+
+    fn allows_permanent_faults(&self) -> bool {
+        !self.is_timeout
     }
 }
 
@@ -103,4 +109,33 @@ pub(crate) fn told<'a>(
         let host = host.map_or("script", String::as_str);
         (it.at, format!("{host}: {}", it.text))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shrinking_a_timeout_does_not_make_a_fault_permanent() {
+        let simulation = || {
+            let second = Duration::from_secs(1);
+            let slow = Simulation::new(0)
+                .duration(second * 5)
+                .host("slow", move |_| async move {
+                    crate::sleep(second * 4).await;
+                    Ok(())
+                });
+            slow.script(move |control| async move {
+                control.sleep(second).await;
+                control.crash("slow");
+                control.sleep(second).await;
+                control.restart("slow");
+            })
+        };
+        let error = simulation().run().unwrap_err();
+        assert_eq!(
+            smallest(&error, simulation, || false).faults.events.len(),
+            2
+        );
+    }
 }

@@ -37,7 +37,7 @@ async fn atomic(State(counters): State<Counters>) -> Result<String, StatusCode> 
     let next = last.unwrap_or(0) + 1;
     let write = counters.compare_exchange("invoice".into(), last, Some(next));
     let result = write.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
-    result.output.map_err(|_| StatusCode::CONFLICT)?;
+    result.map_err(|_| StatusCode::CONFLICT)?;
     Ok(next.to_string())
 }
 // ANCHOR_END: fix

@@ -56,7 +56,8 @@ pub(super) fn explain(
     };
     if is_cut_short.get() {
         text += &format!(
-            "shrinking stopped at its time limit of {limit:?}; to shrink further, set SMALTI_SHRINK=5m\n"
+            "shrinking stopped at its time limit of {} s; to shrink further, set SMALTI_SHRINK=5m\n",
+            limit.as_secs()
         );
     }
     let settings = variation::describe(&again.variation());

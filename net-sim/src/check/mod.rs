@@ -207,7 +207,7 @@ fn run_seed(
         }
         // Panic messages are suppressed here because the final report includes them.
         None if seed == plan.seeds.start => quietly(|| {
-            let first = simulation.run()?;
+            let first = simulation.record_lines(determinism::RECORDED).run()?;
             determinism::compare(&first, build).map(|()| first)
         }),
         None => quietly(|| simulation.run()),

@@ -6,10 +6,13 @@ use std::ops::Range;
 
 use super::{Cause, Report, Simulation, SimulationError};
 use crate::time::SimTime;
-use crate::trace::Trace;
+use crate::trace::{CHECKPOINT_EVERY, Trace};
 
 /// The number of additional runs that may be used to locate a divergence.
 const ATTEMPTS: usize = 6;
+
+/// The events that the first run of a seed should record, so that it need not be repeated.
+pub(crate) const RECORDED: Range<u64> = 0..CHECKPOINT_EVERY;
 
 const CAUSES: &str = "\
 the usual causes are:
@@ -71,16 +74,19 @@ pub(crate) fn compare<S: Borrow<Simulation>>(
         Ok(report) => Box::new(report),
         Err(error) => error.report,
     };
-    let report = run(0..0);
+    let report = run(RECORDED);
     let Some(first_divergence) = first.trace.first_divergence(&report.trace) else {
         return Ok(());
     };
     // A run that has ended earlier than the other differs in the event after its last one.
     let recorded = first_divergence.start..first_divergence.end + 1;
-    let base = run(recorded.clone());
-    let divergence = (0..ATTEMPTS)
-        .find_map(|_| locate(&base.trace, &run(recorded.clone()).trace, &base.hosts))
-        .map(Box::new);
+    let search = || {
+        let base = run(recorded.clone());
+        (0..ATTEMPTS).find_map(|_| locate(&base.trace, &run(recorded.clone()).trace, &base.hosts))
+    };
+    let is_recorded = first.trace.lines().len() as u64 == first.events.min(RECORDED.end);
+    let located = is_recorded.then(|| locate(&first.trace, &report.trace, &first.hosts));
+    let divergence = located.flatten().or_else(search).map(Box::new);
     let cause = Cause::NotReplayable {
         first_divergence,
         divergence,

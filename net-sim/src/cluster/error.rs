@@ -81,7 +81,7 @@ pub enum Cause {
     /// Two members of a group hold something else after the same entries: its state machine, or the order or precision of something in it, is not the same
     /// on each member. [`Simulation::states_may_differ`](super::Simulation::states_may_differ) is for machines of which equal states have several forms.
     #[error(
-        "hosts {} hold different states of a group after the same {entry} entries: its state machine does not do the same on each member", hosts.join(" and ")
+        "hosts {} hold different states of a group after the same {entry} entries; check that `apply` is deterministic and that `restore` reverses `snapshot`", hosts.join(" and ")
     )]
     StatesDiffer {
         /// The hosts.

@@ -31,6 +31,12 @@ pub(crate) trait Runner {
 
     /// Whether there is no time for another run.
     fn is_over(&self) -> bool;
+
+    /// Returns whether a fault may be retained without its end. A permanent fault also blocks a
+    /// correct application, so it would replace the real cause of a timeout.
+    fn allows_permanent_faults(&self) -> bool {
+        true
+    }
 }
 
 /// Leaves out of `whole`, which has `failed`, all that the failure does not need: faults, operations, and any of `hosts`.
@@ -54,7 +60,9 @@ pub(crate) fn search(
         search.fewer_operations(by_host);
         search.fewer_faults(episodes);
         search.fewer_operations(singly);
-        search.fewer_faults(singly);
+        if search.runner.allows_permanent_faults() {
+            search.fewer_faults(singly);
+        }
         search.fewer_hosts(hosts);
         if search.size(hosts) == before {
             // Parts of all sizes, down to single ones, are about twice as many as there are things.
