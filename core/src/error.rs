@@ -300,7 +300,7 @@ classify! {
         Self::Rejected(_) => FailedPrecondition,
         Self::TimedOut => TimedOut,
         Self::Encode(_) | Self::TooLarge(_) => InvalidInput,
-        Self::ShuttingDown => Stopped,
+        Self::ShuttingDown | Self::Cancelled => Stopped,
     } applied if |error| error.may_have_run();
 
     type HandlerError {

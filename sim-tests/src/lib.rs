@@ -5,6 +5,7 @@
 
 pub mod cluster;
 pub mod collections;
+pub mod contention;
 pub mod deployments;
 pub mod groups;
 pub mod mutants;
@@ -39,4 +40,6 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &versions::Rolling,
     &overlay::Steady,
     &deployments::Deployments,
+    &contention::CALLS_CHAOS,
+    &contention::LEASES_CHAOS,
 ];

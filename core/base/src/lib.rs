@@ -6,6 +6,7 @@
 pub mod backoff;
 pub mod crossing;
 pub mod id;
+pub mod liveness;
 mod machine;
 mod mutants;
 pub mod rtt;

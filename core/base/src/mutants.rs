@@ -127,6 +127,26 @@ pub enum Mutant {
     TicketNotAsked,
     LostCallTriedElsewhere,
     CallOfFormerRunBegun,
+    ProbesBesideHeartbeats,
+    QueuedBesideIdleHandler,
+    OutlierNotEjected,
+    SharedFailureEjects,
+    KeyNotPinned,
+    KeyNotBoundToRequest,
+    SuspicionCancelsCall,
+    JobSentToFullWorker,
+    JobRetriedWithoutLimit,
+    LostJobRetried,
+    CancelledJobStarted,
+    WaiterOvertakes,
+    RenewedSessionExpired,
+    StaleUpdateApplied,
+    RestoreLowersToken,
+    LeaseTimedFromReply,
+    SuspendIgnored,
+    ReleasedWhileHeld,
+    FailedReleaseForgotten,
+    LeaseCommandUnbounded,
     ReceivedAskedForAgain,
     PendingSubscriptionCancelled,
     PlaceBeforeCaughtUp,
@@ -550,6 +570,86 @@ impl Mutant {
         (
             Self::CallOfFormerRunBegun,
             "a handler does not begin a call that its node may have begun before it was started again",
+        ),
+        (
+            Self::ProbesBesideHeartbeats,
+            "the failure detector does not probe a peer that sends heartbeats",
+        ),
+        (
+            Self::QueuedBesideIdleHandler,
+            "a call queues only if every handler is full",
+        ),
+        (
+            Self::OutlierNotEjected,
+            "a handler that fails far more often than the others is ejected",
+        ),
+        (
+            Self::SharedFailureEjects,
+            "a handler is not ejected for errors that all handlers return",
+        ),
+        (
+            Self::KeyNotPinned,
+            "calls with the same idempotency key go to the same handler",
+        ),
+        (
+            Self::KeyNotBoundToRequest,
+            "an idempotency key is rejected for a different request",
+        ),
+        (
+            Self::SuspicionCancelsCall,
+            "a suspicion never cancels a running call that is not idempotent",
+        ),
+        (
+            Self::JobSentToFullWorker,
+            "a job waits at the dispatcher until a worker has a free slot",
+        ),
+        (
+            Self::JobRetriedWithoutLimit,
+            "a job fails after its maximum number of attempts",
+        ),
+        (
+            Self::LostJobRetried,
+            "a job that is not idempotent is not retried if it may have started",
+        ),
+        (
+            Self::CancelledJobStarted,
+            "a cancelled dispatcher starts no job",
+        ),
+        (
+            Self::WaiterOvertakes,
+            "a key is granted in the order of the requests",
+        ),
+        (
+            Self::RenewedSessionExpired,
+            "an expiry has no effect if the session has been renewed since",
+        ),
+        (
+            Self::StaleUpdateApplied,
+            "a delayed update of a lease session has no effect",
+        ),
+        (
+            Self::RestoreLowersToken,
+            "restoring a backup never lowers a fencing token",
+        ),
+        (
+            Self::LeaseTimedFromReply,
+            "a lease is timed from the start of its renewal",
+        ),
+        (
+            Self::SuspendIgnored,
+            "a lease also ends if the wall clock passes its deadline",
+        ),
+        (
+            Self::ReleasedWhileHeld,
+            "a closing node reports its leases as lost before it releases them",
+        ),
+        (
+            Self::FailedReleaseForgotten,
+            "a release is retried until the group has applied it",
+        ),
+        (
+            Self::LeaseCommandUnbounded,
+            "the size of a lease command is bounded",
         ),
         (
             Self::ReceivedAskedForAgain,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::wire::EncodeError;
 
 use crate::contents::{self, AnyChange, MapChange, QueueChange, SetChange, VecChange};
+use crate::leases::LeaseTable;
 use crate::{AnyKey, AnyValue, Fingerprint, Frozen, Types};
 
 /// The effect of a change on a collection of any kind.
@@ -169,6 +170,8 @@ impl Frozen {
             Box::new(value.map(|value| AnyChange::Cell(Some(value))))
         } else if let Some(once) = any.downcast_ref::<contents::Once>() {
             Box::new(once.value().cloned().map(AnyChange::Once).into_iter())
+        } else if let Some(table) = any.downcast_ref::<LeaseTable>() {
+            Box::new(table.holders())
         } else {
             crate::element::mixed()
         }

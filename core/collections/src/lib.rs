@@ -16,6 +16,7 @@
 //! | --- | --- |
 //! | `collection` | what the six kinds have in common: [`Collection`] |
 //! | `contents` | what the kinds hold whatever the types are, and what commands do to it |
+//! | `leases` | the replicated lease table, and the client of each node |
 //! | `element` | elements of any type |
 //! | `value` | values, by whichever schema they are written |
 //! | `order` | whether keys can be compared |
@@ -40,6 +41,7 @@ pub mod element;
 mod export;
 mod fingerprint;
 mod history;
+pub mod leases;
 mod machine;
 mod operations;
 mod order;

@@ -1,5 +1,6 @@
 //! Applies commands to a collection.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -12,6 +13,7 @@ use super::collection::Collection;
 use super::command::{Command, Outcome};
 use super::contents::{AnyChange, By, Contents};
 use super::history::{History, Noted};
+use super::leases::LeaseTable;
 use super::schemas::Schemas;
 use super::snapshot::{self, Frozen};
 use super::types::{SchemaConflict, Types};
@@ -227,6 +229,26 @@ impl Machine {
     pub fn can_restore(&self, chunks: &[Bytes]) -> Result<(), RestoreError> {
         let (_, conflict) = snapshot::read(chunks, &mut *(self.empty)(), &self.types, false)?;
         conflict.map_or(Ok(()), |conflict| Err(RestoreError(conflict.to_string())))
+    }
+
+    /// Like [`restore`](Self::restore), for a backup. A lease table retains its current claims.
+    ///
+    /// # Errors
+    /// Fails without a change if the chunks are malformed.
+    pub fn restore_backup(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
+        let Some(table) = (&mut *self.contents as &mut dyn Any).downcast_mut::<LeaseTable>() else {
+            return self.restore(chunks);
+        };
+        let mut backup = LeaseTable::new(table.element_types());
+        let (schemas, None) = snapshot::read(chunks, &mut backup, &self.types, true)? else {
+            // Records the conflict of the key types.
+            return self.restore(chunks);
+        };
+        table.restore_backup(&backup);
+        if !self.schemas.are_settled() {
+            self.schemas = Arc::new(schemas);
+        }
+        Ok(())
     }
 
     /// Replaces the contents with those of a [snapshot](Frozen::chunks). Undecodable values

@@ -305,6 +305,8 @@ pub struct JsonChange {
     pub key: Option<String>,
     /// The priority in a queue.
     pub priority: Option<String>,
+    /// The holder of a lease, with the fields `holder`, `token` and `ttl_ms`.
+    pub lease: Option<String>,
     /// The value.
     pub value: Option<String>,
 }
@@ -444,11 +446,14 @@ impl JsonReader {
                 Response::Snapshot(version) => return Ok(JsonEvent::Snapshot(version)),
                 Response::Row(version, row) => {
                     let [key, priority, value] = self.schemas.each_ref().map(Option::as_ref);
+                    let mut priority = row.priority.map(|it| to_json(&it, priority));
+                    let lease = priority.take_if(|_| self.accepted.kind == CollectionKind::Leases);
                     return Ok(JsonEvent::Change(JsonChange {
                         version,
                         kind: row.kind,
                         key: row.key.map(|it| to_json(&it, key)),
-                        priority: row.priority.map(|it| to_json(&it, priority)),
+                        priority,
+                        lease,
                         value: row.value.map(|it| to_json(&it, value)),
                     }));
                 }

@@ -42,7 +42,7 @@ pub struct CollectionBuilder<'a, C> {
 }
 
 impl<'a, C: Collection> CollectionBuilder<'a, C> {
-    pub(super) fn new(network: &'a Network, id: StoreId) -> Self {
+    pub(crate) fn new(network: &'a Network, id: StoreId) -> Self {
         Self {
             network,
             id,

@@ -13,9 +13,6 @@ use super::{Cell, Map, Once, PriorityQueue, Set};
 use crate::groups::{GroupStatus, Groups};
 use crate::task::watched::Watched;
 
-/// The name of the value type that identifies a map as leases.
-const LEASE_TYPE: &str = "smalti::Lease";
-
 /// The kind of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -38,13 +35,10 @@ pub enum CollectionKind {
 }
 
 impl CollectionKind {
-    fn of(kind: &str, types: &Types) -> Option<Self> {
-        let map = match types.values().schema.name() {
-            Some(LEASE_TYPE) => Self::Leases,
-            _ => Self::Map,
-        };
+    fn of(kind: &str) -> Option<Self> {
         let kinds = [
-            (Map::<u8, u8>::KIND, map),
+            (Map::<u8, u8>::KIND, Self::Map),
+            (super::kinds::TypedLeases::<u8, u8>::KIND, Self::Leases),
             (Set::<u8>::KIND, Self::Set),
             (super::Vec::<u8>::KIND, Self::Vec),
             (PriorityQueue::<u8, u8, u8>::KIND, Self::PriorityQueue),
@@ -71,7 +65,7 @@ impl Export {
         (kind, types): (&str, &Arc<Types>),
         shared: &Arc<Shared>,
     ) {
-        let export = CollectionKind::of(kind, types).map(|kind| Self {
+        let export = CollectionKind::of(kind).map(|kind| Self {
             kind,
             status: status.clone(),
             types: types.clone(),

@@ -219,6 +219,11 @@ impl<C: Collection> Writer<C> {
         self.opened().release_guard()
     }
 
+    /// Returns the conditions of the underlying group.
+    pub(crate) fn group_when(&self) -> crate::groups::When {
+        self.opened().when()
+    }
+
     /// A reader of the same collection on this node.
     #[must_use]
     pub fn reader(&self) -> Reader<C> {

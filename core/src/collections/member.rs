@@ -75,6 +75,18 @@ impl Member {
         machine.get_or_insert_with(|| snapshot.take(leave_view))
     }
 
+    /// Loads `state`. If the local types cannot read it, reads continue to see the old contents.
+    fn load(
+        &mut self,
+        state: &State,
+        load: fn(&mut Machine, &[Bytes]) -> Result<(), RestoreError>,
+    ) {
+        let machine = self.machine(true);
+        let loaded = load(machine, &state.chunks(usize::MAX));
+        self.is_hidden = Cell::new(machine.is_hidden());
+        self.unreadable = loaded.err();
+    }
+
     fn lock(&self) -> MutexGuard<'_, Option<Box<Machine>>> {
         // It is moved in and out, which does not panic.
         self.machine.lock().ignore_poison()
@@ -143,11 +155,11 @@ impl StateMachine for Member {
     }
 
     fn restore(&mut self, snapshot: State) {
-        // This build's types may not be able to read it: then what was shown before is all that reads will ever see.
-        let machine = self.machine(true);
-        let restored = machine.restore(&snapshot.chunks(usize::MAX));
-        self.is_hidden = Cell::new(machine.is_hidden());
-        self.unreadable = restored.err();
+        self.load(&snapshot, Machine::restore);
+    }
+
+    fn restore_backup(&mut self, backup: State) {
+        self.load(&backup, Machine::restore_backup);
     }
 
     fn can_restore(&self, snapshot: &State) -> Result<(), RestoreError> {

@@ -8,6 +8,8 @@ pub(crate) mod framed;
 mod handshake;
 mod lease;
 pub(crate) mod link;
+mod liveness;
+mod loopback;
 mod names;
 mod refusals;
 mod requests;
@@ -20,9 +22,12 @@ pub(crate) use address_book::AddressBook;
 pub(crate) use detour::Detour;
 pub use detour::PeerPath;
 pub use error::LinkError;
+use handshake::Greeted;
 pub(crate) use handshake::LocalIdentity;
 use lease::Admitted;
 pub(crate) use lease::Lease;
+pub(crate) use liveness::{Liveness, PeerWatch, Suspects};
+use loopback::Loopback;
 pub use refusals::RefusalReason;
 use requests::Limits;
 pub(crate) use requests::Permit;
@@ -33,6 +38,8 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
 use smalti_discovery::BootstrapPeer;
+use smalti_messaging::functions::FUNCTIONS_ALPN;
+use smalti_messaging::streams::STREAMS_ALPN;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
@@ -56,6 +63,7 @@ struct Shared {
     endpoint: Arc<dyn Endpoint>,
     local: LocalIdentity,
     addresses: AddressBook,
+    liveness: Liveness,
     table: Mutex<Table>,
     protocols: Protocols,
     violations: Arc<AtomicU64>,
@@ -134,9 +142,11 @@ impl Connections {
         local: LocalIdentity,
         protocols: Protocols,
         detours: mpsc::UnboundedSender<Detour>,
+        heartbeat_interval: Duration,
     ) -> Self {
         endpoint.require_admission();
         let connections = Self(Arc::new(Shared {
+            liveness: Liveness::start(&tasks, local.peer, heartbeat_interval),
             tasks,
             endpoint,
             local,
@@ -154,6 +164,11 @@ impl Connections {
 
     pub(crate) fn addresses(&self) -> &AddressBook {
         &self.0.addresses
+    }
+
+    /// Returns the failure detector.
+    pub(crate) fn liveness(&self) -> &Liveness {
+        &self.0.liveness
     }
 
     /// How often peers have broken a protocol since the node's start.
@@ -232,7 +247,7 @@ impl Connections {
     pub(crate) async fn lease(&self, peer: PeerId, protocol: Alpn) -> Result<Lease, LinkError> {
         let key = (peer, protocol);
         if peer == self.0.local.peer {
-            return Err(LinkError::LocalPeer);
+            return self.loopback(protocol);
         }
         for _ in 0..ATTEMPTS_MAX {
             let mut dialing = {
@@ -260,6 +275,29 @@ impl Connections {
             }
         }
         Err(LinkError::Unstable { peer })
+    }
+
+    /// Returns the connection of this node to itself, which only streams and functions may use.
+    fn loopback(&self, protocol: Alpn) -> Result<Lease, LinkError> {
+        if ![STREAMS_ALPN, FUNCTIONS_ALPN].contains(&protocol) {
+            return Err(LinkError::LocalPeer);
+        }
+        let LocalIdentity {
+            peer, incarnation, ..
+        } = self.0.local;
+        let mut table = self.table();
+        if let Some(admitted) = table.usable((peer, protocol)) {
+            return Ok(admitted.lease());
+        }
+        let connection = Arc::new(Loopback::new(peer, protocol));
+        let (violations, tasks) = (self.0.violations.clone(), self.tasks().clone());
+        let admitted = Admitted::new(connection, Greeted { incarnation }, violations, tasks);
+        table.open.insert((peer, protocol), admitted.clone());
+        drop(table);
+        let lease = admitted.lease();
+        self.tasks()
+            .spawn("connection", self.clone().look_after(admitted));
+        Ok(lease)
     }
 
     /// Closes everything with `code` and releases the socket.
@@ -393,8 +431,11 @@ impl Connections {
             .listeners
             .get(&key.1)
             .map(|it| it.1.clone());
+        let incarnation = admitted.candidate().incarnation;
+        let mut monitor = std::pin::pin!(self.0.liveness.monitor(connection.clone(), incarnation));
         loop {
             crate::select! {
+                () = monitor.as_mut() => (),
                 incoming = pass_on(&admitted, listener.as_ref()) => if incoming.is_err() {
                     self.table().remove(key, &admitted);
                     return;

@@ -107,8 +107,10 @@ impl Sent {
                 Message::Failed => Answer::Failed(self.payload().await?),
                 Message::End => Answer::End,
                 Message::NoReply => Answer::NoReply,
-                Message::Call(_) => {
-                    let error = LinkError::Violation("a handler calls its caller".to_owned());
+                Message::Call(_) | Message::Reserve { .. } | Message::Reserved { .. } => {
+                    let error = LinkError::Violation(
+                        "unexpected message in the reply to a call".to_owned(),
+                    );
                     return Err(self.receiver.violation(error));
                 }
             };

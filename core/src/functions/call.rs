@@ -6,13 +6,15 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
+use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::{
     CALL_LEN_MAX, Call, CallRefusal, FUNCTIONS_ALPN, Message, PAYLOAD_LEN_MAX,
 };
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::payload;
-use crate::connections::link::{Access, LinkReceiver, LinkSender, Protocol};
+use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{LinkError, Permit};
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
@@ -45,16 +47,9 @@ pub(super) struct Incoming {
     pub(super) sender: LinkSender<Calls>,
     pub(super) receiver: LinkReceiver<Calls>,
     /// Bounds the call until the limits of its handler cover it.
-    pub(super) permit: Permit,
-}
-
-impl Incoming {
-    /// Notifies the caller that the function has not run.
-    pub(super) async fn refuse(self, refusal: CallRefusal, tasks: &Tasks) {
-        // Stop the caller from sending the rest of its request.
-        drop(self.receiver);
-        refuse(self.sender, refusal, tasks).await;
-    }
+    pub(super) permit: Option<Permit>,
+    /// The slot that was reserved for the call.
+    pub(super) slot: Option<OwnedSemaphorePermit>,
 }
 
 pub(super) async fn refuse(mut sender: LinkSender<Calls>, refusal: CallRefusal, tasks: &Tasks) {
@@ -80,6 +75,17 @@ pub(super) async fn end(sender: &mut LinkSender<Calls>, tasks: &Tasks) {
 pub(super) trait Serve: Send + Sync {
     /// Serves one call to completion.
     fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()>;
+
+    /// Waits for a free slot, offers it to a dispatcher, and serves the call that follows.
+    fn reserve(
+        self: Arc<Self>,
+        link: Link<Calls>,
+        tickets: Option<EntryVersion>,
+        permit: Permit,
+    ) -> BoxFuture<'static, ()>;
+
+    /// Refuses all calls that have not started.
+    fn close(&self);
 }
 
 /// A message to a caller, and its payload.

@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use smalti_base::id::{Digest, FunctionId};
 use smalti_base::text;
 use smalti_messaging::datum::{Datum, DecodeError, EncodeError};
+use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, PAYLOAD_LEN_MAX};
 
 /// The error of a function that has none.
@@ -98,6 +99,24 @@ pub enum CallError<E> {
     Decode(#[source] DecodeError),
     /// The node is shutting down. The call was not sent.
     ShuttingDown,
+    /// The dispatcher was dropped before the job started.
+    Cancelled,
+}
+
+impl<E> From<Failure> for CallError<E> {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Unavailable => Self::Unavailable,
+            Failure::Rejected(refusal) => Self::Rejected(refusal),
+            Failure::Busy => Self::Busy,
+            Failure::TimedOut => Self::TimedOut,
+            Failure::Unknown => Self::Unknown,
+            Failure::CallerTicketExpired => Self::CallerTicketExpired,
+            Failure::HandlerTicketExpired => Self::HandlerTicketExpired,
+            Failure::ShuttingDown => Self::ShuttingDown,
+            Failure::Cancelled => Self::Cancelled,
+        }
+    }
 }
 
 impl<E: fmt::Debug> fmt::Display for CallError<E> {
@@ -127,6 +146,7 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
             ),
             Self::Decode(error) => write!(f, "the reply cannot be read: {error}"),
             Self::ShuttingDown => f.write_str("the node is shutting down"),
+            Self::Cancelled => f.write_str("the dispatcher was dropped before the job started"),
         }
     }
 }
@@ -148,7 +168,8 @@ impl<E> CallError<E> {
             | Self::Busy
             | Self::Encode(_)
             | Self::TooLarge(_)
-            | Self::ShuttingDown => false,
+            | Self::ShuttingDown
+            | Self::Cancelled => false,
         }
     }
 }

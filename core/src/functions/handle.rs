@@ -4,24 +4,27 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, FunctionId, Incarnation};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::outcomes::{KEPT_FOR, Outcomes};
+use smalti_messaging::functions::pool::Pool;
 use smalti_messaging::functions::{CallRefusal, FUNCTIONS_MAX, Message, Offered};
 use tokio_util::sync::CancellationToken;
 
-use super::call::{Awaited, Calls, Incoming, Serve};
+use super::call::{Awaited, Calls, Incoming, Serve, refuse};
 use super::error::HandlerError;
 use crate::connections::link::Link;
-use crate::connections::{Connections, Listener};
+use crate::connections::{Connections, Listener, Permit};
 use crate::discovery::{Discovery, Error as DiscoveryError};
 use crate::meters::{FunctionMeters, FunctionMetrics};
 use crate::task::Tasks;
 use crate::tickets::Gates;
 
-/// Serves functions, and calls those of other nodes. A clone is the same node's.
+/// Serves and calls functions (RPC). Clones share their state.
 #[derive(Clone)]
 #[doc(alias("rpc"))]
 pub struct Functions(pub(super) Arc<Shared>);
@@ -33,6 +36,9 @@ pub(super) struct Shared {
     pub(super) gates: Gates,
     pub(super) meters: FunctionMeters,
     registry: Mutex<Registry>,
+    /// Cancelled when the node starts to shut down. Running handlers may still make calls.
+    pub(super) draining: CancellationToken,
+    /// Cancelled when the running calls and jobs have ended, or their grace period has.
     pub(super) shutdown: CancellationToken,
 }
 
@@ -44,6 +50,8 @@ struct Registry {
     /// The time of the newest call among the outcomes that were released.
     released_at: Option<Instant>,
     generations: u64,
+    /// A pool outlives its callers, because an application may build a caller for each call.
+    pools: BTreeMap<FunctionId, Arc<Mutex<Pool>>>,
 }
 
 impl Registry {
@@ -115,6 +123,7 @@ pub(crate) fn start(foundation: Foundation<'_>) -> Functions {
         gates: foundation.gates.clone(),
         meters: FunctionMeters::new(foundation.tasks),
         registry: Mutex::default(),
+        draining: CancellationToken::new(),
         shutdown: CancellationToken::new(),
     }));
     let tasks = foundation.tasks;
@@ -144,7 +153,7 @@ impl Functions {
         schema: Digest,
         server: Arc<dyn Serve>,
     ) -> Result<u64, HandlerError> {
-        if self.0.shutdown.is_cancelled() {
+        if self.0.draining.is_cancelled() {
             return Err(HandlerError::ShuttingDown);
         }
         let mut registry = self.registry();
@@ -181,6 +190,23 @@ impl Functions {
         self.registry().outcomes(now, function, run)
     }
 
+    /// Returns the state that all callers of `function` share.
+    pub(super) fn pool(&self, function: FunctionId) -> Arc<Mutex<Pool>> {
+        let (runtime, pools) = (self.0.tasks.runtime(), &mut self.registry().pools);
+        if let Some(pool) = pools.get(&function) {
+            return pool.clone();
+        }
+        let now = runtime.now();
+        pools.retain(|_, pool| {
+            Arc::strong_count(pool) > 1 || !pool.lock().ignore_poison().is_stale(now)
+        });
+        let pool = Pool::new(ChaCha8Rng::from_seed(runtime.seed("caller")));
+        pools
+            .entry(function)
+            .or_insert(Arc::new(Mutex::new(pool)))
+            .clone()
+    }
+
     pub(super) fn exit(&self, function: FunctionId, generation: u64) {
         let mut registry = self.registry();
         let served = registry.served.get(&function);
@@ -188,8 +214,10 @@ impl Functions {
             let removed = registry.served.remove(&function);
             self.0.discovery.withdraw(offer(registry.offered()));
             drop(registry);
-            // It may hold whatever the application has put into it.
-            drop(removed);
+            // The server holds the application's closure, which is dropped outside the lock.
+            if let Some(removed) = removed {
+                removed.server.close();
+            }
         }
     }
 
@@ -197,46 +225,64 @@ impl Functions {
         self.0.registry.lock().ignore_poison()
     }
 
-    /// Takes no more calls; completes when those that were begun are done.
-    pub(crate) async fn shut_down(&self) {
-        self.0.shutdown.cancel();
+    /// Refuses all work that has not started, and waits for the running calls and jobs.
+    pub(crate) async fn drain(&self) {
+        self.0.draining.cancel();
         let served = std::mem::take(&mut self.registry().served);
-        drop(served);
+        if !served.is_empty() {
+            self.0.discovery.withdraw(offer(std::iter::empty()));
+        }
+        served.into_values().for_each(|it| it.server.close());
         self.0.tasks.ended().await;
+    }
+
+    /// Fails new calls, and the jobs that are still running.
+    pub(crate) fn close(&self) {
+        self.0.shutdown.cancel();
     }
 
     async fn accept(self, listener: Listener<Calls>) {
         let tasks = self.0.tasks.clone();
-        let serve = |link: Link<Calls>, request, permit| async move {
-            let Message::Call(call) = request else {
-                return;
-            };
-            let caller = link.peer();
-            let (sender, receiver) = link.split();
-            let incoming = Incoming {
-                caller,
-                call: *call,
-                sender,
-                receiver,
-                permit,
-            };
-            self.serve(incoming).await;
-        };
+        let serve = |link, request, permit| self.serve(link, request, permit);
         listener.serve(tasks, "serve a call", serve).await;
     }
 
-    async fn serve(&self, incoming: Incoming) {
-        let server = {
-            let registry = self.registry();
-            let served = registry.served.get(&incoming.call.function);
-            served.map(|it| it.server.clone())
+    async fn serve(self, link: Link<Calls>, request: Message, permit: Permit) {
+        let server = |function| {
+            self.registry()
+                .served
+                .get(&function)
+                .map(|it| it.server.clone())
         };
-        match server {
-            Some(server) => server.serve(incoming).await,
-            None => {
-                incoming
-                    .refuse(CallRefusal::UnknownFunction, &self.0.tasks)
+        let server = match &request {
+            Message::Call(call) => server(call.function),
+            Message::Reserve { function, .. } => server(*function),
+            _ => return,
+        };
+        match (server, request) {
+            (Some(server), Message::Reserve { tickets, .. }) => {
+                server.reserve(link, tickets, permit).await;
+            }
+            (Some(server), Message::Call(call)) => {
+                let caller = link.peer();
+                let (sender, receiver) = link.split();
+                let (permit, slot) = (Some(permit), None);
+                server
+                    .serve(Incoming {
+                        caller,
+                        call: *call,
+                        sender,
+                        receiver,
+                        permit,
+                        slot,
+                    })
                     .await;
+            }
+            _ => {
+                let (sender, receiver) = link.split();
+                // Stops the caller from sending the rest of its request.
+                drop(receiver);
+                refuse(sender, CallRefusal::UnknownFunction, &self.0.tasks).await;
             }
         }
     }
@@ -269,10 +315,13 @@ mod tests {
         let take = |registry: &mut Registry, ago, repeats| {
             let (now, awaited) = (start + ago, crate::watch::channel(None).1);
             let outcomes = registry.outcomes(now, closed, run);
-            outcomes
-                .lock()
-                .unwrap()
-                .take(now, now, call, repeats, awaited)
+            outcomes.lock().unwrap().take(
+                now,
+                now,
+                call,
+                repeats,
+                (Digest::from_bytes([1; 32]), awaited),
+            )
         };
         let retry = |registry: &mut Registry, ago| take(registry, ago, Some(Repeats { run, ago }));
         let _served = registry.outcomes(start, open, run);

@@ -19,8 +19,8 @@ use crate::tickets::{TicketValidator, Validators};
 
 /// A handle that serves a function until it is dropped.
 ///
-/// Calls that have started continue after the drop, and the function can be served again
-/// immediately.
+/// After the drop, running calls continue, queued calls move to other handlers, and the function can
+/// be served again immediately.
 #[must_use = "the function is served for as long as this is there"]
 pub struct Handler {
     functions: Functions,
@@ -109,7 +109,10 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         self
     }
 
-    /// The most calls that wait for their turn. Further ones are refused at once, and go to another handler. Default: 1,024.
+    /// Sets the maximum number of queued calls. The default is 1,024.
+    ///
+    /// A call queues only if every handler is full, or if a key routes it to this handler. The jobs
+    /// of a dispatcher never queue.
     pub const fn with_max_waiting(mut self, calls: usize) -> Self {
         self.settings.max_waiting = calls;
         self

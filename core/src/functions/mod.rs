@@ -1,19 +1,8 @@
-//! Calls from one node to another: request and reply, and jobs that are handed out.
-
-// Functions on a node: those that it serves, and calls of those that others serve.
-//
-// | file | what it does |
-// | --- | --- |
-// | `handle` | [`Functions`]: what is served, how that is announced, and how calls come in |
-// | `declare` | functions that are declared once and used by name |
-// | `handler` | how a function is served |
-// | `serving` | one call at its handler: whether there is room, its deadline, its replies |
-// | `stats` | the call counters of a handler |
-// | `caller` | how functions are called, and when a call is tried again |
-// | `attempt` | one attempt of a call |
-// | `dispatcher` | hands out jobs, each to one worker at a time |
-// | `call` | the protocol, and the untyped parts of a call |
-// | `error` | what can go wrong |
+//! Typed RPC with load balancing and retries, and job queues.
+//!
+//! A [`Handler`] serves a function and announces it in the catalog. A [`Caller`] on any node,
+//! including the same one, calls the function, and a [`Dispatcher`] distributes calls as jobs.
+//! A function runs at most once per call, unless it is declared idempotent.
 
 mod attempt;
 mod call;

@@ -20,14 +20,14 @@ use smalti_messaging::functions::outcomes::{Known, Outcomes};
 use smalti_messaging::functions::{
     Call, CallRefusal, Described, Key, Message, PAYLOAD_LEN_MAX, Repeats, Types,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
 use super::call;
 use super::call::{Awaited, Calls, Incoming, Said, Serve, end, refuse};
 use super::handle::Functions;
 use super::stats::Counters;
 use crate::connections::Permit;
-use crate::connections::link::{LinkReceiver, LinkSender};
+use crate::connections::link::{Link, LinkReceiver, LinkSender};
 use crate::meters::{FunctionMeter, FunctionRole};
 use crate::runtime::BoxFuture;
 use crate::task::Tasks;
@@ -40,6 +40,8 @@ const REQUESTS_KIB: usize = 64 << 10;
 const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// A caller whose tickets are not known by then is sent elsewhere.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which a slot is held for a dispatcher, in addition to four round trips.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A request or a reply must go over within this time, plus the time that its length takes at `TRANSFER_PER_SECOND`. Without a limit, one slow caller could hold the room of all others.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest rate that is allowed for a request or a reply, in bytes per second.
@@ -178,17 +180,17 @@ where
             call,
             mut sender,
             mut receiver,
-            permit,
+            mut permit,
+            slot,
         } = incoming;
-        let mut permit = Some(permit);
         let arrived = self.now();
         let deadline = arrived + call.left.min(CALL_TIME_MAX);
         let taken = crate::select! {
             // It has given up.
             _ = sender.stopped() => return,
-            taken = self.by(deadline, self.take(caller, &call, &mut receiver, &mut permit)) => taken,
+            taken = self.by(deadline, self.take(caller, &call, &mut receiver, &mut permit, slot)) => taken,
         };
-        let (request, room) = match taken {
+        let ((request, digest), room) = match taken {
             Some(Ok(Some(taken))) => taken,
             Some(Err(refusal)) => {
                 self.meter.refuse();
@@ -213,7 +215,7 @@ where
         {
             return;
         }
-        match call.key {
+        match call.key.zip(digest) {
             Some(key) => {
                 let repeats = (arrived, call.repeats);
                 self.run_once(request, context, key, repeats, room, sender)
@@ -223,14 +225,69 @@ where
         }
     }
 
-    /// Takes in the request, where there is room for it, and waits for the call's turn. `None` where the caller does not send it.
+    /// See [`Serve::reserve`].
+    async fn offer_slot(
+        self: Arc<Self>,
+        link: Link<Calls>,
+        tickets: Option<EntryVersion>,
+        permit: Permit,
+    ) {
+        let caller = link.peer();
+        let (mut sender, mut receiver) = link.split();
+        // The request stays charged to the peer's budget, which bounds the number of reservations.
+        let charge = permit.without_deadline();
+        let waiting = async {
+            self.authorize(&caller, tickets).await?;
+            let slot = self.running.clone().acquire_owned().await;
+            slot.map_err(|_| CallRefusal::UnknownFunction)
+        };
+        let slot = crate::select! {
+            _ = sender.stopped() => return,
+            slot = waiting => slot,
+        };
+        let slot = match slot {
+            Ok(slot) => slot,
+            Err(refusal) => return refuse(sender, refusal, &self.tasks).await,
+        };
+        let spare = u32::try_from(self.running.available_permits()).unwrap_or(u32::MAX);
+        let limit = RESERVATION_TIMEOUT + 4 * sender.connection().rtt();
+        let offer = async {
+            sender.send(&Message::Reserved { spare }).await?;
+            receiver.recv().await
+        };
+        match self.tasks.timeout(limit, "reservation", offer).await {
+            Some(Ok(Some(Message::Call(call)))) => {
+                drop(charge);
+                let (permit, slot) = (None, Some(slot));
+                self.attend(Incoming {
+                    caller,
+                    call: *call,
+                    sender,
+                    receiver,
+                    permit,
+                    slot,
+                })
+                .await;
+            }
+            // The dispatcher may be sending a job, and must learn that the job has not started.
+            None => {
+                drop((slot, receiver));
+                refuse(sender, CallRefusal::Busy, &self.tasks).await;
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Reads the request and waits for a slot. Returns `None` if the caller does not send the
+    /// request. The digest of the request is computed only for a call with an idempotency key.
     async fn take(
         &self,
         caller: PeerId,
         call: &Call,
         receiver: &mut LinkReceiver<Calls>,
         permit: &mut Option<Permit>,
-    ) -> Result<Option<(Q, Room)>, CallRefusal> {
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> Result<Option<((Q, Option<Digest>), Room)>, CallRefusal> {
         self.authorize(&caller, call.tickets).await?;
         if call.key.is_some() && self.settings.gives_many {
             return Err(CallRefusal::KeyRefused);
@@ -238,6 +295,9 @@ where
         // Safety: the encoding has no names in it, so that a request of other types could be read as something else.
         if call.schema != self.schema && call.request.is_none() {
             return Err(CallRefusal::SchemaRequired);
+        }
+        if !call.may_wait && slot.is_none() && self.running.available_permits() == 0 {
+            return Err(CallRefusal::Busy);
         }
         let place = self.places.clone().try_acquire_owned();
         let place = place.map_err(|_| CallRefusal::Busy)?;
@@ -256,16 +316,24 @@ where
         let Some(Ok(Some(bytes))) = read_in.await else {
             return Ok(None);
         };
+        let digest = call.key.map(|_| Digest::of("request of a call", &[&bytes]));
         let request = read::<Q>(call, bytes).map_err(CallRefusal::IncompatibleSchema)?;
-        let running = self.running.clone().acquire_owned().await;
-        let running = running.expect("nobody closes it");
+        // The semaphore is closed when the handler stops, and the caller then tries another.
+        let running = match slot.map_or_else(|| self.running.clone().try_acquire_owned(), Ok) {
+            Ok(running) if !self.running.is_closed() => running,
+            Err(TryAcquireError::NoPermits) if !call.may_wait => return Err(CallRefusal::Busy),
+            _ => {
+                let running = self.running.clone().acquire_owned().await;
+                running.map_err(|_| CallRefusal::UnknownFunction)?
+            }
+        };
         // Its ticket may have expired while it has waited.
         self.authorize(&caller, call.tickets).await?;
         let room = Room {
             place: (place, held),
             running,
         };
-        Ok(Some((request, room)))
+        Ok(Some(((request, digest), room)))
     }
 
     async fn authorize(
@@ -422,7 +490,7 @@ where
         self: &Arc<Self>,
         request: Q,
         context: CallContext,
-        key: Key,
+        (key, digest): (Key, Digest),
         (arrived, repeats): (Instant, Option<Repeats>),
         room: Room,
         mut sender: LinkSender<Calls>,
@@ -430,12 +498,17 @@ where
         let now = self.now();
         let (decided, awaited) = watch::channel(None);
         let call = (context.caller, key);
-        let known = self.outcomes(|it| it.take(now, arrived, call, repeats, awaited.clone()));
+        let known =
+            self.outcomes(|it| it.take(now, arrived, call, repeats, (digest, awaited.clone())));
         let Room { place, running } = room;
         let mut awaited = match known {
             Known::Forgotten => {
                 drop((request, place, running));
                 return refuse(sender, CallRefusal::Forgotten, &self.tasks).await;
+            }
+            Known::Conflict => {
+                drop((request, place, running));
+                return refuse(sender, CallRefusal::KeyReused, &self.tasks).await;
             }
             Known::Begun(awaited) => {
                 drop((request, running));
@@ -512,6 +585,19 @@ where
 {
     fn serve(self: Arc<Self>, incoming: Incoming) -> BoxFuture<'static, ()> {
         Box::pin(self.attend(incoming))
+    }
+
+    fn reserve(
+        self: Arc<Self>,
+        link: Link<Calls>,
+        tickets: Option<EntryVersion>,
+        permit: Permit,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.offer_slot(link, tickets, permit))
+    }
+
+    fn close(&self) {
+        self.running.close();
     }
 }
 

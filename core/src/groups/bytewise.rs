@@ -199,7 +199,8 @@ impl<M: StateMachine> Bytewise for Typed<M> {
     }
 
     fn put_back(&mut self, state: &[Bytes]) -> Result<(), RestoreError> {
-        self.machine.restore(M::Snapshot::from_chunks(state)?);
+        self.machine
+            .restore_backup(M::Snapshot::from_chunks(state)?);
         self.latest = None;
         Ok(())
     }

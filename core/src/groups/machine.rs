@@ -132,6 +132,14 @@ pub trait StateMachine: Send + 'static {
     /// Puts a state in place of the present one.
     fn restore(&mut self, snapshot: Self::Snapshot);
 
+    /// Restores a backup into the running group. The default calls [`restore`](Self::restore).
+    ///
+    /// Override this method to retain state that must never go back, such as a counter for unique
+    /// numbers. Like `apply`, it runs on every member and must be deterministic.
+    fn restore_backup(&mut self, backup: Self::Snapshot) {
+        self.restore(backup);
+    }
+
     /// Whether a state [can be restored](Self::restore), where that takes more than to read it. The members tell each other.
     #[doc(hidden)]
     fn can_restore(&self, _snapshot: &Self::Snapshot) -> Result<(), RestoreError> {

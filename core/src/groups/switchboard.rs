@@ -13,6 +13,7 @@ use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::liveness::Traffic;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
@@ -30,7 +31,7 @@ use tokio::sync::Notify;
 use super::links::{self, Groups, Outlet};
 use super::peers;
 use crate::connections::link::Link;
-use crate::connections::{Connections, Listener};
+use crate::connections::{Connections, Listener, PeerWatch, Suspects};
 use crate::discovery::{CatalogWatch, Discovery};
 use crate::task::Tasks;
 use crate::task::timer::Timer;
@@ -96,6 +97,10 @@ struct State {
     gates: BTreeMap<GroupId, Gate>,
     /// The groups that this node answers for though it has left them, the one that it left last at the end.
     formers: VecDeque<(GroupId, Former)>,
+    /// The groups in which each peer is bonded.
+    bonded: BTreeMap<PeerId, (Option<PeerWatch>, BTreeSet<GroupId>)>,
+    /// The suspects that the groups have been notified of.
+    suspects: Suspects,
     outlets: BTreeMap<LinkId, Outlet>,
     links_opened: u64,
     /// When the timer wakes.
@@ -121,6 +126,8 @@ impl Switchboard {
                 inboxes: BTreeMap::new(),
                 gates: BTreeMap::new(),
                 formers: VecDeque::new(),
+                bonded: BTreeMap::new(),
+                suspects: Suspects::default(),
                 outlets: BTreeMap::new(),
                 links_opened: 0,
                 wakes_at: Instant::FAR_FUTURE,
@@ -131,6 +138,11 @@ impl Switchboard {
         receiving.spawn("accept bond links", switchboard.clone().accept(listener));
         let catalog = discovery.catalog_watch();
         receiving.spawn("watch members", switchboard.clone().watch(catalog));
+        let suspects = connections.liveness().subscribe();
+        receiving.spawn(
+            "watch suspects",
+            switchboard.clone().watch_suspects(suspects),
+        );
         receiving.spawn("bonds", switchboard.clone().keep_time());
         switchboard
     }
@@ -349,6 +361,21 @@ impl Switchboard {
         }
     }
 
+    /// Notifies the groups when the failure detector suspects a bonded peer or hears it again.
+    async fn watch_suspects(self, mut suspects: watch::Receiver<Suspects>) {
+        while suspects.changed().await.is_ok() {
+            let current = suspects.borrow_and_update().clone();
+            let mut state = self.lock();
+            let previous = std::mem::replace(&mut state.suspects, current.clone());
+            for peer in current.symmetric_difference(&previous) {
+                let groups = state.bonded.get(peer).into_iter().flat_map(|it| &it.1);
+                for inbox in groups.filter_map(|group| state.inboxes.get(group)) {
+                    inbox.heard(*peer, !current.contains(peer));
+                }
+            }
+        }
+    }
+
     /// Lets happen what is due.
     async fn keep_time(self) {
         let mut timer = Timer::new(self.0.tasks.runtime().clone());
@@ -515,7 +542,7 @@ impl Turn<'_> {
         self.replies.push_back(reply);
     }
 
-    fn tell(&self, event: &Event) {
+    fn tell(&mut self, event: &Event) {
         match *event {
             Event::Bonded {
                 group,
@@ -523,24 +550,29 @@ impl Turn<'_> {
                 may_write,
             } => {
                 tracing::debug!(group = %group.short(), peer = %peer.short(), may_write, "bonded");
+                let liveness = self.switchboard.0.connections.liveness();
+                let watch = || (liveness.watch(peer, Traffic::Heartbeats), BTreeSet::new());
+                self.state
+                    .bonded
+                    .entry(peer)
+                    .or_insert_with(watch)
+                    .1
+                    .insert(group);
                 if let Some(inbox) = self.state.inboxes.get(&group) {
                     inbox.bonded(peer, may_write);
+                    inbox.heard(peer, !self.state.suspects.contains(&peer));
                 }
             }
             Event::Unbonded { group, peer, why } => {
                 tracing::debug!(group = %group.short(), peer = %peer.short(), %why, "no longer bonded");
+                if let Some((_, groups)) = self.state.bonded.get_mut(&peer) {
+                    groups.remove(&group);
+                    if groups.is_empty() {
+                        self.state.bonded.remove(&peer);
+                    }
+                }
                 if let Some(inbox) = self.state.inboxes.get(&group) {
                     inbox.unbonded(peer);
-                }
-            }
-            Event::Heard {
-                group,
-                peer,
-                is_heard,
-            } => {
-                tracing::trace!(group = %group.short(), peer = %peer.short(), is_heard, "the node is heard or not");
-                if let Some(inbox) = self.state.inboxes.get(&group) {
-                    inbox.heard(peer, is_heard);
                 }
             }
             Event::Refused { group, peer, why } => {

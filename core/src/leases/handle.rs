@@ -1,61 +1,41 @@
-//! Acquires keys.
+//! Opens a set of leases and acquires keys.
 
 use std::borrow::Borrow;
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
-use smalti_base::id::{PeerId, StoreId};
+use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
-use smalti_collections::{Key, MapChange, Value};
-use tokio_util::sync::DropGuard;
+use smalti_collections::contents::{Probe, beside};
+use smalti_collections::leases::Settings;
+use smalti_collections::{AnyKey, AnyValue, Key, Value};
 
-use super::expiry::Expiry;
-use super::lease::{Keeper, Lease};
-use super::slot::Slot;
+use super::driver::Port;
+use super::lease::Lease;
 use crate::Network;
-use crate::collections::kinds::Map;
-use crate::collections::{CollectionConfig, MapWriter, OpenError, WriteError};
-use crate::groups::{CommandError, Stopped};
-use crate::observer::{self, Event};
-use crate::task::Tasks;
-use crate::task::clock::Clock;
+use crate::collections::kinds::TypedLeases;
+use crate::collections::{CollectionBuilder, CollectionConfig, OpenError, WriteError, Writer};
+use crate::groups::{CommandError, GroupStatus, Stopped, When};
 
-/// The shortest time to live.
-const TIME_TO_LIVE_MIN: Duration = Duration::from_millis(100);
+const TTL_MIN: Duration = Duration::from_millis(100);
 
-/// Keys of which each belongs to one node at a time. See the [module](crate::leases).
+/// A set of keys, each of which is held by at most one node at a time. See the [module](super).
 ///
-/// A clone is the same. When the last clone is dropped, and the last lease is released, the node leaves the map.
-/// The leases can then be opened again immediately, which waits until the node has left.
+/// Clones share their state. The node leaves the underlying group when the last clone and the last
+/// lease have been dropped. The leases can then be opened again immediately.
 #[doc(alias("lock", "mutex", "election"))]
-pub struct Leases<K: Key, V: Value = ()>(
-    Arc<Shared<K, V>>,
-    /// Held only by the application's handles, whereas background tasks also hold the map.
-    Arc<DropGuard>,
-);
-
-struct Shared<K: Key, V: Value> {
-    map: MapWriter<K, Slot<V>>,
-    local: PeerId,
-    clock: Clock,
-    /// Those of the node: a lease outlives the handle that it came from.
-    tasks: Tasks,
-    /// The task that frees the keys of others.
-    expiring: Tasks,
-    time_to_live: Duration,
+#[derive(Clone)]
+pub struct Leases<K: Key, V: Value = ()> {
+    table: Writer<TypedLeases<K, V>>,
+    port: Arc<Port>,
 }
 
-impl<K: Key, V: Value> Drop for Shared<K, V> {
-    fn drop(&mut self) {
-        self.expiring.cancel();
-    }
-}
-
-/// How leases are kept. What is not set keeps its default.
+/// The settings of one node for a set of leases.
 #[derive(Clone, Debug)]
 pub struct LeaseConfig {
     time_to_live: Duration,
+    min_token: u64,
     collection: CollectionConfig,
 }
 
@@ -63,24 +43,37 @@ impl Default for LeaseConfig {
     fn default() -> Self {
         Self {
             time_to_live: Duration::from_secs(10),
+            min_token: 0,
             collection: CollectionConfig::default(),
         }
     }
 }
 
 impl LeaseConfig {
-    /// How long a key stays with a node that does not renew its lease. It is renewed three times as often, so this should be longer than
-    /// the group takes to elect another leader. Nodes may differ. 100 ms at least. Default: 10 s.
+    /// Sets the time for which this node's leases remain valid without a renewal.
+    ///
+    /// A node renews its leases three times per TTL, so the TTL should exceed the duration of a
+    /// leader election. Nodes may use different values. The default is 10 s, and the minimum 100 ms.
     #[must_use]
     pub fn with_time_to_live(mut self, time_to_live: Duration) -> Self {
-        self.time_to_live = time_to_live.max(TIME_TO_LIVE_MIN);
+        self.time_to_live = time_to_live.max(TTL_MIN);
         self
     }
 
-    /// How the map is kept. Default: in memory.
+    /// Sets the lowest fencing token that this node's requests can receive.
     ///
-    /// Where all nodes stop at once, a map in memory forgets its tokens. New ones are higher all the same, unless the nodes' clocks have gone
-    /// back; `Storage::Durable` keeps them.
+    /// If all nodes have lost their state, tokens restart at the wall clock in microseconds. They
+    /// can then be lower than before if a clock was ahead or has been set back. In that case, pass
+    /// a value above the highest token that the fenced storage system has seen.
+    #[must_use]
+    pub const fn with_min_token(mut self, token: u64) -> Self {
+        self.min_token = token;
+        self
+    }
+
+    /// Sets the configuration of the underlying group, which is in memory by default.
+    ///
+    /// With `Storage::Durable`, leases and tokens survive a simultaneous restart of all nodes.
     #[must_use]
     pub fn with_collection_config(mut self, config: CollectionConfig) -> Self {
         self.collection = config;
@@ -88,15 +81,16 @@ impl LeaseConfig {
     }
 }
 
-/// A key was not acquired.
+/// An error from acquiring a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseError {
-    /// The map's group has not taken the entry, or cannot tell. Where it has, the key is free again after the time to live.
-    #[error("the key was not acquired: {0}")]
+    /// The group has rejected the request, or its outcome is unknown. If the request was applied,
+    /// it is withdrawn in the background or expires after the TTL.
+    #[error("failed to acquire the key: {0}")]
     Command(Box<CommandError<()>>),
-    /// The key or the value cannot be written.
-    #[error("the key was not acquired: {0}")]
+    /// The key or the value cannot be stored.
+    #[error("failed to acquire the key: {0}")]
     Refused(String),
 }
 
@@ -110,10 +104,11 @@ impl<C> From<WriteError<C>> for LeaseError {
 }
 
 impl<K: Key, V: Value> Leases<K, V> {
-    /// Opens the leases `id` with all defaults, and waits until this node has caught up with them.
+    /// Opens the leases `id` with the default settings, and waits until this node has caught up.
     ///
     /// # Errors
-    /// [`OpenError`], for example where this node has them open already: clone the handle.
+    /// Fails if this node already has the leases open, has other key types than the group, or has
+    /// shut down.
     ///
     /// # Cancel safety
     /// If the future is dropped, the leases are closed and can be opened again immediately.
@@ -121,10 +116,10 @@ impl<K: Key, V: Value> Leases<K, V> {
         Self::open_with_config(network, id, LeaseConfig::default()).await
     }
 
-    /// [`open`](Self::open) with another configuration than the default one.
+    /// Opens the leases `id` with `config`, and waits until this node has caught up.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// Fails like [`open`](Self::open), or if the configuration is invalid.
     ///
     /// # Cancel safety
     /// If the future is dropped, the leases are closed and can be opened again immediately.
@@ -133,212 +128,125 @@ impl<K: Key, V: Value> Leases<K, V> {
         id: impl Into<StoreId>,
         config: LeaseConfig,
     ) -> Result<Self, OpenError> {
-        let map = Map::builder(network, id)
+        let builder = CollectionBuilder::new(network, id.into());
+        let table = builder
             .with_config(config.collection)
             .online_writer()
             .await?;
-        let (clock, tasks) = (network.clock(), network.tasks().clone());
-        let expiring = tasks.child();
-        expiring.spawn("expire leases", expire(map.clone(), clock.clone()));
-        let in_use = Arc::new(map.release_guard());
-        let shared = Arc::new(Shared {
-            map,
+        let settings = Settings {
             local: network.local().id(),
-            clock,
-            tasks,
-            expiring,
-            time_to_live: config.time_to_live,
-        });
-        Ok(Self(shared, in_use))
+            ttl: config.time_to_live,
+            min_token: config.min_token,
+        };
+        let port = network.lease_tasks().start(table.clone(), settings);
+        Ok(Self { table, port })
     }
 
-    /// Acquires a key, and puts `value` there for others to see. Waits while another holds it, in no particular order. Where it is dropped
-    /// before it ends, the key may be taken until the time to live is over.
+    /// Acquires `key`, and publishes `value` for as long as the lease is held.
+    ///
+    /// If the key is held, the request waits in a FIFO queue without a time limit. A waiter moves to
+    /// the end of the queue only if its node has been unreachable for longer than the TTL. Locks are
+    /// not reentrant, so a second request of the same node also waits.
     ///
     /// # Errors
-    /// [`LeaseError`], for example where no majority of the writers can be reached.
+    /// Fails if the request is not committed within the command timeout, if the key or the value
+    /// cannot be stored, or if the node shuts down.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the request leaves the queue.
     pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K>, LeaseError> {
-        let map = &self.0.map;
-        loop {
-            // Before the look at the key, so that no change falls between the two.
-            let updated = map.when().updated();
-            let present = map.get(&key);
-            if present.as_ref().is_none_or(|slot| slot.value.is_none()) {
-                let acquired = self.take(key.clone(), present, value.clone());
-                if let Some(lease) = acquired.await? {
-                    return Ok(lease);
-                }
-            } else if updated.await.is_err() {
-                // It says why nothing is written any more.
-                map.commit(map.batch()).await?;
-            }
-        }
+        let lease = self.request(key, value, true).await?;
+        lease.ok_or_else(|| LeaseError::Refused("the group has denied the request".to_owned()))
     }
 
-    /// [`acquire`](Self::acquire), unless another holds the key: `None` then.
+    /// Acquires `key` if it is free, and otherwise returns `None`.
     ///
     /// # Errors
-    /// [`LeaseError`].
+    /// Fails like [`acquire`](Self::acquire).
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the key is released.
     pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K>>, LeaseError> {
-        let map = &self.0.map;
-        let mut present = map.get(&key);
-        loop {
-            if present.as_ref().is_some_and(|slot| slot.value.is_some()) {
-                // Whether that is still so, the exchange tells.
-                let exchange = map.compare_exchange(key.clone(), present.clone(), present);
-                match exchange.await? {
-                    Ok(_) => return Ok(None),
-                    Err(found) => present = found.output,
-                }
-                continue;
-            }
-            let lease = self.take(key.clone(), present, value.clone()).await?;
-            if lease.is_some() {
-                return Ok(lease);
-            }
-            present = map.get(&key);
-        }
+        self.request(key, value, false).await
     }
 
-    /// Takes a key that is free, as far as this node knows.
-    async fn take(
+    async fn request(
         &self,
         key: K,
-        free: Option<Slot<V>>,
         value: V,
+        may_wait: bool,
     ) -> Result<Option<Lease<K>>, LeaseError> {
-        let Shared {
-            map,
-            clock,
-            tasks,
-            time_to_live,
-            ..
-        } = &*self.0;
-        let asked = clock.now();
-        let slot = Slot::held(
-            free.as_ref(),
-            self.0.local,
-            clock.wall(),
-            *time_to_live,
-            value,
-        );
-        let exchange = map.compare_exchange(key.clone(), free, Some(slot.clone()));
-        if exchange.await?.is_err() {
-            return Ok(None);
-        }
-        let (keeper, lease) =
-            Keeper::new(map.clone(), clock.clone(), key, slot, asked, self.1.clone());
-        // As long as a key is held, this node frees those of others, too.
-        let shared = self.0.clone();
-        tasks.spawn("keep a lease", async move {
-            keeper.run().await;
-            drop(shared);
-        });
-        // Where it has taken longer than the lease lasts, others may have it by now.
-        Ok(lease.is_held().then_some(lease))
+        let granted = self
+            .port
+            .acquire(AnyKey::new(key.clone()), AnyValue::new(value), may_wait);
+        Ok(granted
+            .await?
+            .map(|(grant, claim)| Lease::new(key, grant, claim)))
     }
 
-    /// The value that the holder of a key has put there; `None` where the key is free, as far as this node knows. O(log n).
+    /// Returns the value of the holder of `key`, or `None` if the key is free.
+    ///
+    /// This method reads the local replica, which can be stale.
     #[must_use]
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
-        self.0.map.get(key).and_then(|slot| slot.value)
+        let view = self.table.view();
+        let value = view.table().get(&Probe::new(&beside::<K, Q>(key)));
+        value.map(|value| value.get::<V>().clone())
     }
 
-    /// All keys that are held, as far as this node knows, by ascending key.
+    /// Returns the held keys of the local replica in ascending order, with their values.
     pub fn iter(&self) -> impl Iterator<Item = (K, V)> + use<K, V> {
-        let entries = self.0.map.iter();
-        entries.filter_map(|(key, slot)| slot.value.map(|value| (key, value)))
+        let entries = self.table.view().table().clone().into_entries();
+        entries.map(|(key, value)| (key.into_owned(), value.into_owned()))
     }
 
-    /// Waits until a key is acquired, renewed or released after this call.
+    /// Waits until a key is requested, renewed or released after this call.
     ///
     /// # Errors
-    /// Returns [`Stopped`] if the underlying map has stopped on this node.
+    /// Returns [`Stopped`] if the underlying group has stopped on this node.
     pub fn updated(&self) -> impl Future<Output = Result<(), Stopped>> + Clone + use<K, V> {
-        self.0.map.when().updated()
+        self.table.when().updated()
+    }
+
+    /// Returns the status of the underlying group, such as its leader and whether it has a quorum.
+    #[must_use]
+    pub fn status(&self) -> GroupStatus {
+        self.table.status()
+    }
+
+    /// Returns a factory for conditions on the underlying group, such as
+    /// [`online`](When::online) and [`quorum_lost`](When::quorum_lost).
+    #[must_use]
+    pub fn when(&self) -> When {
+        self.table.group_when()
     }
 }
 
 impl<K: Key> Leases<K> {
-    /// Acquires a key, as a lock. See [`acquire`](Self::acquire).
+    /// Acquires `key` without a value. See [`acquire`](Self::acquire).
     ///
     /// # Errors
-    /// [`LeaseError`].
+    /// Fails like [`acquire`](Self::acquire).
     pub async fn lock(&self, key: K) -> Result<Lease<K>, LeaseError> {
         self.acquire(key, ()).await
     }
 
-    /// [`lock`](Self::lock), unless another holds the key: `None` then.
+    /// Acquires `key` without a value if it is free, and otherwise returns `None`.
     ///
     /// # Errors
-    /// [`LeaseError`].
+    /// Fails like [`acquire`](Self::acquire).
     pub async fn try_lock(&self, key: K) -> Result<Option<Lease<K>>, LeaseError> {
         self.try_acquire(key, ()).await
-    }
-}
-
-impl<K: Key, V: Value> Clone for Leases<K, V> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone(), self.1.clone())
     }
 }
 
 impl<K: Key, V: Value> fmt::Debug for Leases<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Leases")
-            .field("id", &self.0.map.id())
-            .field("time_to_live", &self.0.time_to_live)
+            .field("id", &self.table.id())
             .finish_non_exhaustive()
-    }
-}
-
-/// Frees the keys whose holders do not renew them, and in the end removes those that nobody holds.
-async fn expire<K: Key, V: Value>(map: MapWriter<K, Slot<V>>, clock: Clock) {
-    let mut expiry = Expiry::default();
-    let mut changes = map.changes(None);
-    loop {
-        let next = async {
-            match expiry.next() {
-                Some(due) => clock.sleep_until(due).await,
-                None => std::future::pending().await,
-            }
-        };
-        let changed = crate::select! {
-            changed = changes.next() => changed,
-            () = next => {
-                let leads = map.status().is_leader();
-                let mut batch = map.batch();
-                for (key, slot) in expiry.given_up(clock.now(), leads) {
-                    let freed = slot.value.is_some().then(|| slot.clone().freed());
-                    if freed.is_some() {
-                        observer::report(Event::LeaseExpired(map.id()));
-                    }
-                    batch.compare_exchange(key, Some(slot), freed);
-                }
-                if !batch.is_empty() && let Err(error) = map.commit(batch).await {
-                    tracing::debug!(%error, "leases that have expired are not freed yet");
-                }
-                continue;
-            }
-        };
-        let now = clock.now();
-        match changed {
-            None => return,
-            Some(Ok(changed)) => match changed.change {
-                MapChange::Inserted(key, slot) => expiry.see(now, key, slot),
-                MapChange::Removed(key) => expiry.forget(&key),
-                MapChange::Cleared => expiry.retain(|_| false),
-                _ => unreachable!("a new kind of change must update the expiry times"),
-            },
-            Some(Err(lagged)) => {
-                expiry.retain(|key| lagged.view.contains_key(key));
-                for (key, slot) in lagged.view.iter() {
-                    expiry.see(now, key.clone(), slot.clone());
-                }
-            }
-        }
     }
 }

@@ -1,23 +1,19 @@
-//! Keys that belong to one node at a time, for as long as that node is there: locks, a leader, who is present.
+//! Distributed locks, leader election and presence, with fencing tokens.
 //!
-//! [`Leases`] are a replicated map whose entries expire. A node that acquires a key holds a [`Lease`], which renews the entry in the
-//! background. Where its node dies or is cut off, the key is free again after the [time to live](LeaseConfig::with_time_to_live) and
-//! a quarter of it.
+//! A node that acquires a key of a set of [`Leases`] holds a [`Lease`], which is renewed in the
+//! background. If the node crashes or is partitioned, the key passes to the next waiter after 1.25
+//! times the [TTL](LeaseConfig::with_time_to_live). Leases are stored in a Raft group, so a majority
+//! of its voters must be available. Open the leases on at least three nodes.
 //!
-//! As with every collection, a majority of the nodes that have the leases open must be up: open them on three nodes or more, or nobody takes
-//! over from a node that was killed.
-//!
+//! # Examples
 //! ```
-//! use smalti_core::leases::{LeaseError, Leases};
-//! use smalti_core::Network;
-//! use smalti_core::id::StoreId;
-//! use smalti_core::unique_id;
+//! # use smalti_core as smalti;
+//! use smalti::Network;
+//! use smalti::leases::Leases;
 //!
-//! const LOCKS: StoreId = unique_id!("shop.locks");
-//!
-//! /// One node at a time writes the report.
+//! /// Writes the report on one node at a time.
 //! async fn reports(network: &Network) -> Result<(), Box<dyn std::error::Error>> {
-//!     let locks: Leases<String> = Leases::open(network, LOCKS).await?;
+//!     let locks: Leases<String> = Leases::open(network, "shop.locks").await?;
 //!     let lock = locks.lock("report".to_owned()).await?;
 //!     while lock.is_held() {
 //!         write_next_page(lock.token()).await;
@@ -28,26 +24,25 @@
 //! # async fn write_next_page(token: u64) {}
 //! ```
 //!
-//! # What a lock cannot do
+//! # Guarantees
+//! - **Mutual exclusion.** At most one lease for a key [is held](Lease::is_held) at a time, unless
+//!   one clock runs 25 % faster than another or a forced recovery has lost acknowledged writes.
+//! - **Fairness.** Waiters receive a key in the order in which the group committed their requests.
+//! - **Fencing.** Each holder of a key has a higher [token](Lease::token) than all earlier holders.
+//!   A process can be paused between checking `is_held` and writing, so pass the token with each
+//!   write and let the storage system reject lower ones.
 //!
-//! A process may be paused between the look at `is_held` and the write that depends on it, for longer than its lease lasts. No lock
-//! service can prevent that. So give the lease's [token](Lease::token) along with each write, and let what is written to refuse a
-//! token that is lower than one it has seen: each holder of a key has a higher one than all before it.
-//!
-//! | file | what it does |
-//! | --- | --- |
-//! | `handle` | acquires keys |
-//! | `lease` | a key that is held, and its renewal |
-//! | `expiry` | finds out which keys nobody renews |
-//! | `slot` | what the map has for a key |
+//! Restoring a backup into a running group changes no holder and never lowers a token. If all state
+//! has been lost, new tokens start at the wall clock in microseconds, or at the
+//! [configured minimum](LeaseConfig::with_min_token).
 
-mod expiry;
+mod driver;
 mod handle;
 mod lease;
-mod slot;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use driver::LeaseTasks;
 pub use handle::{LeaseConfig, LeaseError, Leases};
 pub use lease::Lease;
 

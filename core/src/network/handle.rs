@@ -21,6 +21,7 @@ use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
 use crate::functions::Functions;
 use crate::groups::{Backup, GroupCredentials, Groups, Operation};
+use crate::leases::LeaseTasks;
 use crate::network::Build;
 use crate::runtime::{BindError, Endpoint};
 use crate::store::Store;
@@ -48,6 +49,7 @@ struct Handle {
     functions: Functions,
     connections: Connections,
     metrics: Metrics,
+    leases: LeaseTasks,
     tasks: Tasks,
     depart: CancellationToken,
     departed: watch::Receiver<bool>,
@@ -179,7 +181,9 @@ impl Network {
             store: parts.store.clone(),
             served_at: Arc::default(),
         };
+        let leases = LeaseTasks::new(&parts.tasks);
         let supervisor = Supervisor {
+            leases: leases.clone(),
             tasks: parts.tasks.clone(),
             discovery: parts.discovery.clone(),
             streams: parts.streams.clone(),
@@ -209,6 +213,7 @@ impl Network {
             functions: parts.functions,
             connections: parts.connections,
             metrics,
+            leases,
             tasks: parts.tasks,
             depart,
             departed,
@@ -270,9 +275,14 @@ impl Network {
         &self.0.metrics
     }
 
-    /// The owner of all tasks that run until the node ends.
+    /// Returns the owner of all tasks that run until the node ends.
     pub(crate) fn tasks(&self) -> &Tasks {
         &self.0.tasks
+    }
+
+    /// Returns the tasks that renew and release the leases of this node.
+    pub(crate) fn lease_tasks(&self) -> &LeaseTasks {
+        &self.0.leases
     }
 
     /// Asks a peer what it says of itself: where it stands in its groups, what it has counted of its streams, and which consumers cannot read them; 10,000
@@ -469,6 +479,7 @@ impl std::fmt::Debug for Network {
 
 /// Ends a node.
 struct Supervisor {
+    leases: LeaseTasks,
     tasks: Tasks,
     discovery: Discovery,
     streams: Streams,
@@ -482,28 +493,31 @@ struct Supervisor {
 
 impl Supervisor {
     async fn shut_down(self) {
-        // Streams first, so that who consumes has got all by the time it hears of the departure; bonds before
-        // discovery, so that members hear of it on their links. Each has its third of the window and what those
-        // before it have left, so that a peer that does not take what it is sent cannot stop the farewell.
+        // Streams and calls end first, because their consumers must receive everything before they
+        // learn of the departure, and running calls may still use leases and groups. Each step has
+        // a deadline, so that an unresponsive peer cannot prevent the later steps.
         let begun = self.tasks.runtime().now();
+        let at = |fifteenths| begun + self.departure_window * fifteenths / 15;
+        let after =
+            |fifteenths| self.tasks.runtime().now() + self.departure_window * fifteenths / 15;
         if let Some(known_peers) = &self.known_peers {
             // Before the others leave too, as where a whole network is stopped.
             known_peers.close();
         }
-        let ended = async {
-            futures_util::future::join(self.streams.shut_down(), self.functions.shut_down()).await;
-        };
-        if !self.by(begun, 1, "end of streams and calls", ended).await {
-            tracing::debug!("not all consumers took what was sent in time, or calls go on");
-        }
-        let groups = self.groups.shut_down();
-        if !self.by(begun, 2, "end of groups", groups).await {
-            tracing::debug!("not all members took what was sent in time");
-        }
-        let leave = self.discovery.leave();
-        if !self.by(begun, 3, "departure", leave).await {
-            tracing::debug!("not all neighbours took note of the departure in time");
-        }
+        let streams = self.until(at(5), "end of streams", self.streams.shut_down());
+        let calls = self.until(at(12), "end of calls", self.functions.drain());
+        futures_util::future::join(streams, calls).await;
+        self.functions.close();
+        self.until(after(1), "release of leases", self.leases.shut_down())
+            .await;
+        self.until(
+            at(10).max(after(1)),
+            "end of groups",
+            self.groups.shut_down(),
+        )
+        .await;
+        self.until(at(15), "departure", self.discovery.leave())
+            .await;
         self.connections.close(CloseCode::GRACEFUL_SHUTDOWN).await;
         self.tasks.cancel();
         if let Some(known_peers) = &self.known_peers {
@@ -518,17 +532,12 @@ impl Supervisor {
         self.groups.close_disk().await;
     }
 
-    /// Whether `step` is done within so many thirds of the window that has `begun` then.
-    async fn by(
-        &self,
-        begun: Instant,
-        thirds: u32,
-        name: &'static str,
-        step: impl Future<Output = ()>,
-    ) -> bool {
-        let end = begun + self.departure_window * thirds / 3;
-        let left = end.since(self.tasks.runtime().now());
-        self.tasks.timeout(left, name, step).await.is_some()
+    /// Runs one step of the shutdown until it completes or `deadline` passes.
+    async fn until(&self, deadline: Instant, name: &'static str, step: impl Future<Output = ()>) {
+        let left = deadline.since(self.tasks.runtime().now());
+        if self.tasks.timeout(left, name, step).await.is_none() {
+            tracing::debug!(step = name, "shutdown step timed out");
+        }
     }
 }
 

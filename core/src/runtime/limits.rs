@@ -20,8 +20,20 @@ pub const STREAMS_MAX: u32 = 4_096;
 /// The maximum number of bytes of one stream that have been written but not read.
 pub const STREAM_WINDOW: u32 = 1 << 20;
 
-/// The maximum number of bytes of all streams of a connection that have been written but not read.
+/// The maximum number of bytes of all streams of a connection that have been written but not read,
+/// until [`connection_window_for`] raises it.
 pub const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// The maximum number of bytes of a connection that have been written but not acknowledged.
 pub const SEND_WINDOW: u32 = 1 << 20;
+
+/// Returns the connection window that a receiver requires while it has opened `streams` streams.
+///
+/// An application may leave any number of its replies or subscriptions unread. The window covers
+/// all of them, so that they cannot stall another stream. It covers them twice, because a receiver
+/// returns credit only in batches. Streams that the peer opens do not raise the window, so a peer
+/// cannot make a node buffer more by opening streams.
+#[must_use]
+pub const fn connection_window_for(streams: usize, stream_window: u32) -> u64 {
+    2 * streams.next_power_of_two() as u64 * stream_window as u64
+}

@@ -312,6 +312,7 @@ struct ConsumerSettings {
     stream: Option<StreamId>,
     capacity: Capacity,
     predicates: Vec<PeerPredicate>,
+    excludes_local: bool,
     validators: Validators,
     preferences: Vec<Preference>,
     criteria: Option<Criteria>,
@@ -325,6 +326,7 @@ impl<D: Datum> ConsumerBuilder<D> {
             stream: None,
             capacity: Capacity::default(),
             predicates: Vec::new(),
+            excludes_local: false,
             validators: Validators::default(),
             preferences: Vec::new(),
             criteria: None,
@@ -354,6 +356,13 @@ impl<D: Datum> ConsumerBuilder<D> {
         predicate: impl Fn(&PeerInfo<'_>) -> bool + Send + Sync + 'static,
     ) -> Self {
         self.settings.predicates.push(Arc::new(predicate));
+        self
+    }
+
+    /// Ignores the producer on this node. By default, a consumer also receives its own node's
+    /// messages, with the same ordering and backpressure as those of other nodes.
+    pub const fn exclude_local(mut self) -> Self {
+        self.settings.excludes_local = true;
         self
     }
 
@@ -524,6 +533,8 @@ impl Streams {
                     criteria: settings.criteria,
                 },
                 fit: D::fit,
+                excludes_local: settings.excludes_local,
+                has_producer_limit: settings.config.max_producers.is_some(),
                 machine: Machine::new(settings.config, rng),
                 predicates: settings.predicates,
                 gate: self.0.gates.open(&*name, settings.validators),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use smalti_base::id::PeerId;
+use smalti_base::liveness::Traffic;
 use smalti_base::schema::{Compatibility, Schema};
 use smalti_base::time::Instant;
 use smalti_discovery::Catalog;
@@ -22,7 +23,7 @@ use super::reader::Reader;
 use super::roster::{Counters, Line, Roster, SubscriptionState, entry};
 use super::shared::stop_reason;
 use super::subscription::{Event, Subscription};
-use crate::connections::Connections;
+use crate::connections::{Connections, PeerWatch};
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::observer;
@@ -41,6 +42,8 @@ pub(super) struct Start {
     pub(super) fit: fn(&Schema) -> Compatibility,
     pub(super) machine: Machine,
     pub(super) predicates: Vec<PeerPredicate>,
+    pub(super) excludes_local: bool,
+    pub(super) has_producer_limit: bool,
     pub(super) gate: Option<Gate>,
     pub(super) preferences: Vec<Preference>,
     pub(super) online_when: Subscribers,
@@ -73,7 +76,24 @@ pub(super) fn start(tasks: &Tasks, connections: &Connections, discovery: &Discov
             }
         });
     }
+    if start.has_producer_limit {
+        let (mut suspects, events) = (connections.liveness().subscribe(), events.clone());
+        tasks.spawn("watch suspected producers", async move {
+            loop {
+                let current = BTreeSet::clone(&suspects.borrow_and_update());
+                let _ = events.send(Event::Suspects(current)).await;
+                crate::select! {
+                                   () = events.closed() => return,
+                                   changed = suspects.changed() => if changed.is_err() {
+                return;
+                },
+                               }
+            }
+        });
+    }
     let worker = Worker {
+        excludes_local: start.excludes_local,
+        watches: BTreeMap::new(),
         shutdown: start.shutdown,
         tasks: tasks.clone(),
         connections: connections.clone(),
@@ -126,6 +146,9 @@ async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: mpsc
 }
 
 struct Worker {
+    excludes_local: bool,
+    /// The producers that the failure detector watches for this consumer.
+    watches: BTreeMap<PeerId, Option<PeerWatch>>,
     shutdown: CancellationToken,
     tasks: Tasks,
     connections: Connections,
@@ -180,6 +203,7 @@ impl Host for Worker {
                 self.decisions = decisions;
                 Some(self.catalog_changed(touched))
             }
+            Event::Suspects(suspects) => Some(Input::Suspects(suspects)),
             Event::Waiting { attempt, max } => Some(Input::Waiting { attempt, max }),
             Event::Began { attempt, accepted } => Some(Input::Subscribed { attempt, accepted }),
             Event::Live(attempt) => Some(Input::Live(attempt)),
@@ -289,6 +313,13 @@ impl Host for Worker {
     fn end_turn(&mut self, machine: &Machine) -> ControlFlow<()> {
         if std::mem::take(&mut self.roster_changed) || !self.changed.is_empty() {
             self.publish(machine);
+            let (watched, liveness) = (machine.watched(), self.connections.liveness());
+            self.watches.retain(|peer, _| watched.contains(peer));
+            for peer in watched {
+                self.watches
+                    .entry(peer)
+                    .or_insert_with(|| liveness.watch(peer, Traffic::Probes));
+            }
         }
         if self.closed {
             ControlFlow::Break(())
@@ -316,9 +347,9 @@ impl Worker {
         Input::CatalogChanged { named, gone, far }
     }
 
-    /// `peer` as a producer, if it is one. A node does not consume what it produces itself.
+    /// Returns `peer` as a candidate if it produces the stream.
     fn candidate(&self, peer: &PeerId) -> Option<Candidate> {
-        if *peer == self.discovery.local_id() {
+        if self.excludes_local && *peer == self.discovery.local_id() {
             return None;
         }
         let entry = self.catalog.get(peer)?;

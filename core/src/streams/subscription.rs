@@ -111,6 +111,8 @@ pub(super) enum Event {
     Catalog(Catalog),
     /// The results of validating the producers' tickets have changed.
     Decided(Decisions),
+    /// The failure detector suspects these peers now.
+    Suspects(std::collections::BTreeSet<PeerId>),
     Waiting {
         attempt: AttemptId,
         max: u64,

@@ -1,16 +1,19 @@
 //! One connection to one peer for one protocol.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode, Side};
-use smalti_core::runtime::{BiStream, BoxFuture, Connection, ConnectionError, SendDatagramError};
+use smalti_core::runtime::{
+    BiStream, BoxFuture, Connection, ConnectionError, SendDatagramError, limits,
+};
 
 use super::congestion::yield_to_close;
 use super::endpoint::QuicEndpoint;
@@ -27,7 +30,9 @@ pub(super) struct QuicConnection {
     peer: PeerId,
     protocol: Alpn,
     close: Arc<LocalClose>,
-    accepted: Arc<AcceptedHalf>,
+    accepted: Arc<HalfCounter>,
+    /// Counts the receiving halves of the streams that this end has opened.
+    opened: Arc<HalfCounter>,
     /// The peer's current limit of open streams, or zero before its admission.
     streams_permitted: AtomicU32,
     streams_at_first: u32,
@@ -35,12 +40,13 @@ pub(super) struct QuicConnection {
     /// Bytes that were written and are not acknowledged, at most.
     send_window: u32,
     /// The receive window after the admission, in bytes.
-    receive_window: u32,
+    receive_window: Mutex<u64>,
+    stream_window: u32,
 }
 
-/// Counted by its references: each half of a stream that the peer has opened holds one.
+/// Counts open stream halves by its references.
 #[derive(Debug)]
-pub(super) struct AcceptedHalf;
+pub(super) struct HalfCounter;
 
 impl QuicConnection {
     /// `None` where the handshake has not given the peer's key, which the verifiers rule out.
@@ -56,13 +62,15 @@ impl QuicConnection {
             protocol,
             close: LocalClose::new(endpoint.close_code.clone(), Some(inner.clone())),
             inner,
-            accepted: Arc::new(AcceptedHalf),
+            accepted: Arc::new(HalfCounter),
+            opened: Arc::new(HalfCounter),
             streams_permitted: AtomicU32::new(match endpoint.is_restricted() {
                 true => 0,
                 false => endpoint.tuning.streams_at_first(),
             }),
             streams_at_first: endpoint.tuning.streams_at_first(),
-            receive_window: endpoint.tuning.connection_window,
+            receive_window: Mutex::new(endpoint.tuning.connection_window.into()),
+            stream_window: endpoint.tuning.stream_window,
             streams_max: endpoint.tuning.streams_max,
             send_window: endpoint.tuning.send_window,
         })
@@ -71,12 +79,16 @@ impl QuicConnection {
     fn halves(
         &self,
         (send, recv): (quinn::SendStream, quinn::RecvStream),
-        accepted: Option<&Arc<AcceptedHalf>>,
+        accepted: Option<&Arc<HalfCounter>>,
     ) -> BiStream {
         let (close, accepted) = (&self.close, accepted.cloned());
         (
             Box::new(QuicSendStream::new(send, close.clone(), accepted.clone())),
-            Box::new(QuicRecvStream::new(recv, close.clone(), accepted)),
+            Box::new(QuicRecvStream::new(
+                recv,
+                close.clone(),
+                accepted.unwrap_or_else(|| self.opened.clone()),
+            )),
         )
     }
 
@@ -99,6 +111,22 @@ impl QuicConnection {
             self.inner
                 .set_max_concurrent_bi_streams(VarInt::from_u32(more));
         }
+    }
+
+    /// Raises the receive window to cover all streams that this end has opened.
+    fn grow_receive_window(&self) {
+        let streams = Arc::strong_count(&self.opened) - 1;
+        let required = limits::connection_window_for(streams, self.stream_window);
+        let mut window = self.receive_window.lock().ignore_poison();
+        if required > *window {
+            *window = required;
+            self.set_receive_window(required);
+        }
+    }
+
+    fn set_receive_window(&self, bytes: u64) {
+        self.inner
+            .set_receive_window(VarInt::from_u64(bytes).unwrap_or(VarInt::MAX));
     }
 
     fn error(&self, error: quinn::ConnectionError) -> ConnectionError {
@@ -143,7 +171,7 @@ impl Connection for QuicConnection {
         let streams = self.streams_at_first;
         if self.streams_permitted.fetch_max(streams, Ordering::Relaxed) == 0 {
             self.inner.set_max_concurrent_bi_streams(streams.into());
-            self.inner.set_receive_window(self.receive_window.into());
+            self.set_receive_window(*self.receive_window.lock().ignore_poison());
         }
     }
 
@@ -154,7 +182,11 @@ impl Connection for QuicConnection {
     fn open(&self) -> BoxFuture<'_, Result<BiStream, ConnectionError>> {
         Box::pin(async {
             match self.inner.open_bi().await {
-                Ok(halves) => Ok(self.halves(halves, None)),
+                Ok(halves) => {
+                    let stream = self.halves(halves, None);
+                    self.grow_receive_window();
+                    Ok(stream)
+                }
                 Err(error) => Err(self.error(error)),
             }
         })

@@ -10,7 +10,7 @@ use quinn::{StoppedError, VarInt};
 use smalti_base::wire::CloseCode;
 use smalti_core::runtime::{BoxFuture, RecvStream, SendStream, StreamError};
 
-use super::connection::AcceptedHalf;
+use super::connection::HalfCounter;
 use super::error::{LocalClose, close_code, var_int};
 
 /// How a sending half stands.
@@ -28,14 +28,14 @@ pub(super) struct QuicSendStream {
     close: Arc<LocalClose>,
     /// Kept between polls: it holds its place among those that wait.
     stopped: Option<BoxFuture<'static, Result<Option<VarInt>, StoppedError>>>,
-    _accepted: Option<Arc<AcceptedHalf>>,
+    _accepted: Option<Arc<HalfCounter>>,
 }
 
 impl QuicSendStream {
     pub(super) fn new(
         inner: quinn::SendStream,
         close: Arc<LocalClose>,
-        accepted: Option<Arc<AcceptedHalf>>,
+        accepted: Option<Arc<HalfCounter>>,
     ) -> Self {
         Self {
             inner,
@@ -124,21 +124,21 @@ pub(super) struct QuicRecvStream {
     chunk_len_max: usize,
     /// How the stream has ended, if not well: quinn tells it once, and the end of the stream from then on.
     failed: Option<StreamError>,
-    _accepted: Option<Arc<AcceptedHalf>>,
+    _counted: Arc<HalfCounter>,
 }
 
 impl QuicRecvStream {
     pub(super) fn new(
         inner: quinn::RecvStream,
         close: Arc<LocalClose>,
-        accepted: Option<Arc<AcceptedHalf>>,
+        counted: Arc<HalfCounter>,
     ) -> Self {
         Self {
             inner,
             close,
             chunk_len_max: 1_200,
             failed: None,
-            _accepted: accepted,
+            _counted: counted,
         }
     }
 

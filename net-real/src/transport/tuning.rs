@@ -86,8 +86,8 @@ pub struct Tuning {
     pub streams_max: u32,
     /// Bytes that may be sent on a stream before the application reads them. Default 1 MiB.
     pub stream_window: u32,
-    /// The same over all streams of a connection. Default 16 MiB: fifteen readers that have stopped do not
-    /// hold back a sixteenth. It bounds what one connection can make this node hold.
+    /// The initial limit of unread bytes over all streams of a connection. The default is 16 MiB.
+    /// The limit [grows](limits::connection_window_for) with the streams that this node opens.
     pub connection_window: u32,
     /// Bytes sent on a connection and not acknowledged yet. Default 1 MiB: it keeps latency bounded and lets
     /// small writes gather into full packets; a path of 100 ms carries 10 MB/s with it.

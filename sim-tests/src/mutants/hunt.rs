@@ -80,6 +80,26 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::TicketNotAsked
         | Mutant::LostCallTriedElsewhere
         | Mutant::CallOfFormerRunBegun
+        | Mutant::ProbesBesideHeartbeats
+        | Mutant::QueuedBesideIdleHandler
+        | Mutant::OutlierNotEjected
+        | Mutant::SharedFailureEjects
+        | Mutant::KeyNotPinned
+        | Mutant::KeyNotBoundToRequest
+        | Mutant::SuspicionCancelsCall
+        | Mutant::JobSentToFullWorker
+        | Mutant::JobRetriedWithoutLimit
+        | Mutant::LostJobRetried
+        | Mutant::CancelledJobStarted
+        | Mutant::WaiterOvertakes
+        | Mutant::RenewedSessionExpired
+        | Mutant::StaleUpdateApplied
+        | Mutant::RestoreLowersToken
+        | Mutant::LeaseTimedFromReply
+        | Mutant::SuspendIgnored
+        | Mutant::ReleasedWhileHeld
+        | Mutant::FailedReleaseForgotten
+        | Mutant::LeaseCommandUnbounded
         | Mutant::ReceivedAskedForAgain
         | Mutant::PendingSubscriptionCancelled
         | Mutant::PlaceBeforeCaughtUp

@@ -21,7 +21,7 @@ pub const HELLO_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-hello";
 
 /// The version of everything on the wire that has no version of its own. Two nodes understand each other
 /// where their ranges overlap. To raise `min` ends upgrades node by node from the versions below it.
-pub const WIRE_VERSIONS: VersionRange = VersionRange { min: 9, max: 9 };
+pub const WIRE_VERSIONS: VersionRange = VersionRange { min: 10, max: 10 };
 
 /// A range of wire versions, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

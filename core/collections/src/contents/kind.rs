@@ -74,7 +74,7 @@ impl From<RestoreError> for PutError {
 }
 
 /// Contents of one kind.
-pub(super) trait Kind: Clone + Send + Sync + 'static {
+pub(crate) trait Kind: Clone + Send + Sync + 'static {
     /// One change that a writer asks for.
     type Operation: Decode;
     /// A part of the contents, as snapshots hold it.

@@ -19,6 +19,7 @@ mod vec;
 
 pub use cell::{Cell, CellOperation};
 pub use change::{AnyChange, AnyEntry, Inserted, MapChange, QueueChange, SetChange, VecChange};
+pub(crate) use kind::Kind;
 pub use kind::{By, Contents, PutError, shared};
 pub use map::{Entries, Map, MapOperation};
 pub use once::{Once, OnceOperation};

@@ -372,7 +372,7 @@ impl Decode for QueueOperation {
 }
 
 /// A part of a priority queue, as snapshots hold it.
-pub(super) enum QueueItem {
+pub(crate) enum QueueItem {
     /// How many entries there are at most. Comes first, if at all.
     Capacity(u64),
     /// An entry.

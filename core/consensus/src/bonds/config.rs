@@ -10,8 +10,10 @@ use smalti_base::time::Duration;
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
-    /// Time between two pings on a link. A node that is not heard for 2.5 times as long, or for 2.5 times the longest silence of the last minute or
-    /// two, is taken for gone by its groups, which then look for another leader. Default: 250 ms.
+    /// The interval between two heartbeats, and the only setting of the node's failure detector.
+    ///
+    /// Groups, calls, jobs and consumers with standby producers suspect a peer after 2.5 intervals
+    /// without a packet, or up to 10 intervals on an unreliable link. The default is 250 ms.
     #[serde(with = "humantime_serde")]
     pub heartbeat_interval: Duration,
     /// Each interval is longer by a random part of this. Default: 20 ms.

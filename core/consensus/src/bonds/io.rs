@@ -245,15 +245,6 @@ pub enum Event {
         /// Why.
         why: Loss,
     },
-    /// The node of a bonded member is heard, or no longer. Told after `Bonded` where both ends listen to each other, and whenever it changes.
-    Heard {
-        /// The group.
-        group: GroupId,
-        /// The member.
-        peer: PeerId,
-        /// Whether it is.
-        is_heard: bool,
-    },
     /// No bond comes about, for now at least. Not repeated while the reason stays the same.
     Refused {
         /// The group.

@@ -11,7 +11,6 @@ use super::io::{LinkId, Loss, Output};
 use super::link::Closing;
 use super::outbox::{Outbox, Said};
 use super::peer::Shared;
-use super::silence::Silence;
 
 /// Frames that the transport may hold and has not taken yet: one that it writes, and one to go on with.
 pub(super) const FRAMES_UNDER_WAY_MAX: usize = 2;
@@ -38,7 +37,6 @@ pub(super) struct Line {
     /// When the last frame was given to it.
     sent_at: Instant,
     heard_at: Instant,
-    silence: Silence,
     next_ping_at: Instant,
     /// When a ping was answered last.
     answered_at: Option<Instant>,
@@ -59,7 +57,6 @@ impl Line {
             under_way: VecDeque::new(),
             sent_at: now,
             heard_at: now,
-            silence: Silence::new(now),
             next_ping_at: now + first,
             answered_at: None,
             next_ping: 0,
@@ -78,13 +75,7 @@ impl Line {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        let silent_at = self.silence.due_at(self.heard_at);
-        self.next_ping_at.min(self.gather_until).min(silent_at)
-    }
-
-    /// Whether the peer's node is responsive.
-    pub(super) const fn is_heard(&self) -> bool {
-        self.silence.is_heard()
+        self.next_ping_at.min(self.gather_until)
     }
 
     /// Queues what is to go out at once. Gives how many messages were dropped for it.
@@ -144,11 +135,10 @@ impl Line {
         self.under_way.pop_front();
     }
 
-    /// Notes that the peer lives. Whether it had been taken for silent.
-    pub(super) fn heard(&mut self, now: Instant, config: &Config) -> bool {
+    /// Records that a frame of the peer has arrived.
+    pub(super) fn heard(&mut self, now: Instant, config: &Config) {
         self.note_pause(now, config);
-        let before = std::mem::replace(&mut self.heard_at, now);
-        self.silence.ended(now, now.since(before), config)
+        self.heard_at = now;
     }
 
     /// The peer pings. This end answers, where that is due.
@@ -190,12 +180,12 @@ impl Line {
         }
     }
 
-    /// Does what has become due. Whether the peer has just fallen silent.
+    /// Sends the frames and pings that are due.
     pub(super) fn handle_timeout(
         &mut self,
         now: Instant,
         shared: &mut Shared,
-    ) -> Result<bool, Closing> {
+    ) -> Result<(), Closing> {
         self.note_pause(now, &shared.config);
         if self.gather_until <= now {
             self.hurry = true;
@@ -204,7 +194,7 @@ impl Line {
         if self.is_beat_due(now) {
             self.beat(now, shared)?;
         }
-        Ok(self.silence.begins(now, self.heard_at))
+        Ok(())
     }
 
     /// Pings now, where that is due by `due_by`. Gives how much before its time that is.

@@ -252,26 +252,7 @@ impl Link {
 
     /// A frame of the peer has come.
     pub(super) fn heard(&mut self, now: Instant, shared: &mut Shared) {
-        if self.line.heard(now, &shared.config) {
-            self.tell_whether_heard(shared);
-        }
-    }
-
-    /// Tells all groups whether the peer's node is heard.
-    fn tell_whether_heard(&self, shared: &mut Shared) {
-        for (&group, bond) in &self.bonds {
-            if matches!(bond.phase, Phase::Bonded { .. }) {
-                self.tell_one_whether_heard(group, shared);
-            }
-        }
-    }
-
-    fn tell_one_whether_heard(&self, group: GroupId, shared: &mut Shared) {
-        shared.event(Event::Heard {
-            group,
-            peer: self.peer,
-            is_heard: self.line.is_heard(),
-        });
+        self.line.heard(now, &shared.config);
     }
 
     /// Queues a message of this node. False where there is no bond.
@@ -601,7 +582,6 @@ impl Link {
             peer: self.peer,
             may_write,
         });
-        self.tell_one_whether_heard(group, shared);
     }
 
     /// Ends the bond in `group` if there is one, and forgets what waits for the peer.
@@ -705,10 +685,7 @@ impl Link {
                 return Err(Closing::orderly(CloseCode::IDLE, Loss::Closed(None)));
             }
         }
-        if self.line.handle_timeout(now, shared)? {
-            self.tell_whether_heard(shared);
-        }
-        Ok(())
+        self.line.handle_timeout(now, shared)
     }
 
     fn look_after_bonds(&mut self, now: Instant, interest: &Interest, shared: &mut Shared) {

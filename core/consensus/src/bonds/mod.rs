@@ -17,7 +17,6 @@ mod messages;
 mod outbox;
 mod peer;
 mod proof;
-mod silence;
 mod together;
 
 pub use config::{Config, ConfigError};

@@ -1,6 +1,6 @@
 //! A bonds state machine that checks its own events and frames.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Deref;
 
 use bytes::Bytes;
@@ -18,8 +18,8 @@ use crate::bonds::{Bonds, Config, Event, Input, Item, LinkId, Output, decode};
 pub struct BondsNode {
     machine: Bonds,
     groups: BTreeSet<GroupId>,
-    /// The bonds that the node has reported, each with whether the peer is reachable.
-    bonds: BTreeMap<(GroupId, PeerId), bool>,
+    /// The bonds that the node has reported.
+    bonds: BTreeSet<(GroupId, PeerId)>,
     /// The groups in which the node has sent a proof on a link and has not withdrawn it.
     proofs_sent: BTreeSet<(LinkId, GroupId)>,
     /// The groups in which the node has ever received a proof on a link.
@@ -33,7 +33,7 @@ impl BondsNode {
         Self {
             machine: Bonds::new(local, config, rng),
             groups: BTreeSet::new(),
-            bonds: BTreeMap::new(),
+            bonds: BTreeSet::new(),
             proofs_sent: BTreeSet::new(),
             proofs_received: BTreeSet::new(),
         }
@@ -42,13 +42,7 @@ impl BondsNode {
     /// Returns whether the node has reported a bond with `peer` that has not ended.
     #[must_use]
     pub fn has_bond(&self, group: GroupId, peer: PeerId) -> bool {
-        self.bonds.contains_key(&(group, peer))
-    }
-
-    /// Returns the bonds whose peer the node has reported as unreachable.
-    pub fn unreachable(&self) -> impl Iterator<Item = (GroupId, PeerId)> {
-        let bonds = self.bonds.iter();
-        bonds.filter_map(|(bond, is_reachable)| (!is_reachable).then_some(*bond))
+        self.bonds.contains(&(group, peer))
     }
 
     fn check_frame(&mut self, link: LinkId, frame: &Bytes) {
@@ -75,21 +69,10 @@ impl BondsNode {
         match *event {
             Event::Bonded { group, peer, .. } => {
                 assert!(self.groups.contains(&group), "a bond in a foreign group");
-                let before = self.bonds.insert((group, peer), true);
-                assert!(before.is_none(), "bonded twice");
+                assert!(self.bonds.insert((group, peer)), "bonded twice");
             }
             Event::Unbonded { group, peer, .. } => {
-                let before = self.bonds.remove(&(group, peer));
-                assert!(before.is_some(), "unbonded without a bond");
-            }
-            Event::Heard {
-                group,
-                peer,
-                is_heard,
-            } => {
-                let before = self.bonds.insert((group, peer), is_heard);
-                let was_heard = before.expect("reachability is only reported for a bond");
-                assert!(is_heard || was_heard, "reported as unreachable twice");
+                assert!(self.bonds.remove(&(group, peer)), "unbonded without a bond");
             }
             Event::Refused { .. } => {}
         }

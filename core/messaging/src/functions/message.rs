@@ -43,6 +43,18 @@ pub enum Message {
     Failed,
     /// The function has run, and there is no reply that could be sent. Nothing follows.
     NoReply,
+    /// Requests the next free slot of a handler, without committing a job to that handler.
+    Reserve {
+        /// The function.
+        function: FunctionId,
+        /// See [`Call::tickets`].
+        tickets: Option<EntryVersion>,
+    },
+    /// The handler holds a slot for the call that follows on this stream.
+    Reserved {
+        /// The number of further slots that are free.
+        spare: u32,
+    },
 }
 
 /// What is wanted, but for the request.
@@ -67,6 +79,8 @@ pub struct Call {
     /// The version of the caller's catalog entry that announced its current tickets, or `None` if
     /// it has no tickets. The handler does not reject the call based on older tickets.
     pub tickets: Option<EntryVersion>,
+    /// Whether the call may queue if the handler is full. Otherwise the handler refuses it.
+    pub may_wait: bool,
 }
 
 /// An earlier attempt of a call.
@@ -169,6 +183,9 @@ pub enum CallRefusal {
     /// The function gives several replies, and keeps none for repetitions.
     #[error("a function with several replies takes no keys")]
     KeyRefused,
+    /// The idempotency key has already been used for a different request.
+    #[error("the idempotency key has already been used for a different request")]
+    KeyReused,
 }
 
 /// The functions that a node serves, with the fingerprints of their types, as its entry in the catalog has them.

@@ -1,33 +1,37 @@
-//! Functions: a node calls what another one serves, and gets a reply.
+//! The protocol of RPCs, and the sans-IO state machines that route calls and schedule jobs.
 //!
-//! A call is one bidirectional stream on the connection of a pair of nodes for [`FUNCTIONS_ALPN`], opened by the caller:
+//! A call is one bidirectional stream, which the caller opens on the [`FUNCTIONS_ALPN`] connection:
 //!
 //! ```text
-//!   caller     Call, request, end of the caller's half of the stream
-//!   handler    one of these, with Described first where the two sides have different types:
-//!                Refused                         the function has not begun
+//!   caller     Call, request, end of stream
+//!   handler    one of these, preceded by Described if the two sides have different types:
+//!                Refused                         the function has not started
 //!                Last, reply                     the only reply
-//!                Item, reply, ..  End            several replies, or none
+//!                Item, reply, ..  End            any number of replies
 //!                Item, reply, ..  Failed, error  the application's error, after any replies
-//!                Item, reply, ..  NoReply        the function has run, and no further reply can be sent
+//!                Item, reply, ..  NoReply        the function has run, but its reply cannot be sent
 //! ```
 //!
-//! The handler decides on a call before it reads the request, so that what it has no room for stays where it is. A caller that gives up stops the stream, which ends the handler's work.
+//! A caller cancels a call by stopping the stream. A dispatcher that waits for a free slot starts the
+//! stream with `Reserve`, and sends `Call` after the handler has answered `Reserved`.
 //!
-//! | file | what it decides |
+//! | Module | Decides |
 //! | --- | --- |
-//! | [`balance`] | which handler a call goes to |
-//! | [`retries`] | whether a call that may have been begun is made again |
-//! | [`outcomes`] | whether a call is a repetition of another |
+//! | [`pool`] | which handler is best, for all callers of a function on one node |
+//! | [`call`] | where a call is sent next, and when it fails |
+//! | [`scheduler`] | when a job starts on which worker, and when it fails |
+//! | [`outcomes`] | whether a call with an idempotency key has already run |
 //!
-//! Invariants:
-//! - A function that is not idempotent never runs twice for one call. Its call is sent again only if no handler can have begun it, or to the same handler, which knows the call by its key.
-//! - A handler never has more calls than it may, nor more bytes of requests.
+//! A function that is not idempotent never runs twice for one call. Such a call is sent again only
+//! if no handler can have started it, or to the same handler with its idempotency key.
 
-pub mod balance;
+pub mod call;
 mod message;
 pub mod outcomes;
-pub mod retries;
+pub mod pool;
+pub mod scheduler;
+#[cfg(test)]
+mod tests;
 
 pub use message::{
     CALL_LEN_MAX, Call, CallRefusal, Described, FUNCTIONS_ALPN, FUNCTIONS_MAX, Key, Message,

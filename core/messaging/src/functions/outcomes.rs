@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 #[cfg(feature = "testing")]
 use smalti_base::Mutant;
-use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
@@ -24,7 +24,8 @@ const DELAY_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Outcomes<T> {
     run: Incarnation,
-    known: BTreeMap<(PeerId, Key), T>,
+    /// The digest of each call's request, and its record.
+    known: BTreeMap<(PeerId, Key), (Digest, T)>,
     /// Those that are done, in order: when, which, and how many bytes.
     done: VecDeque<(Instant, (PeerId, Key), usize)>,
     bytes: usize,
@@ -45,6 +46,8 @@ pub enum Known<T> {
     Begun(T),
     /// It may have been begun in an earlier run of the node, or long ago.
     Forgotten,
+    /// The key belongs to a different request.
+    Conflict,
 }
 
 impl<T: Clone> Outcomes<T> {
@@ -86,11 +89,15 @@ impl<T: Clone> Outcomes<T> {
         arrived: Instant,
         call: (PeerId, Key),
         repeats: Option<Repeats>,
-        kept: T,
+        (request, kept): (Digest, T),
     ) -> Known<T> {
         self.forget(now);
-        if let Some(known) = self.known.get(&call) {
-            return Known::Begun(known.clone());
+        if let Some((first, known)) = self.known.get(&call) {
+            // Safety: returning the first outcome would acknowledge a request that never ran.
+            return match *first == request || mutant!(self, KeyNotBoundToRequest) {
+                true => Known::Begun(known.clone()),
+                false => Known::Conflict,
+            };
         }
         if let Some(Repeats { run, ago }) = repeats {
             // The earliest time at which the first attempt can have been sent. It counts from `arrived`, not from `now`: the repetition may have waited here for long.
@@ -101,7 +108,7 @@ impl<T: Clone> Outcomes<T> {
                 return Known::Forgotten;
             }
         }
-        self.known.insert(call, kept);
+        self.known.insert(call, (request, kept));
         self.used_at = Some(now);
         Known::New
     }
@@ -136,6 +143,7 @@ mod tests {
         (CALLER, u128::from(number).to_le_bytes())
     }
 
+    const REQUEST: Digest = Digest::from_bytes([1; 32]);
     const RUN: Incarnation = Incarnation::from_bytes([1; 16]);
 
     fn again(run: Incarnation, seconds: u64) -> Option<Repeats> {
@@ -151,8 +159,10 @@ mod tests {
     #[cfg(feature = "testing")]
     #[test]
     fn deliberate_bugs_are_noticed() {
-        let noticed_by: [smalti_base::MutantTest<Outcomes<&'static str>>; 1] =
-            [(Mutant::CallOfFormerRunBegun, nothing_is_begun_twice)];
+        let noticed_by: [smalti_base::MutantTest<Outcomes<&'static str>>; 2] = [
+            (Mutant::CallOfFormerRunBegun, nothing_is_begun_twice),
+            (Mutant::KeyNotBoundToRequest, nothing_is_begun_twice),
+        ];
         smalti_base::assert_noticed(&noticed_by, |mutant| Outcomes {
             mutant: Some(mutant),
             ..Outcomes::new(RUN)
@@ -162,32 +172,67 @@ mod tests {
     fn nothing_is_begun_twice(mut outcomes: Outcomes<&'static str>) {
         let second = |n| Instant::ZERO + Duration::from_secs(n);
         assert_eq!(
-            outcomes.take(second(101), second(101), call(1), None, "a"),
+            outcomes.take(second(101), second(101), call(1), None, (REQUEST, "a")),
             Known::New
         );
-        let repeated = outcomes.take(second(102), second(102), call(1), again(RUN, 1), "b");
+        let repeated = outcomes.take(
+            second(102),
+            second(102),
+            call(1),
+            again(RUN, 1),
+            (REQUEST, "b"),
+        );
         assert_eq!(repeated, Known::Begun("a"));
         outcomes.done(second(103), call(1), 10);
-        let done = outcomes.take(second(104), second(104), call(1), again(RUN, 3), "b");
+        let done = outcomes.take(
+            second(104),
+            second(104),
+            call(1),
+            again(RUN, 3),
+            (REQUEST, "b"),
+        );
         assert_eq!(done, Known::Begun("a"));
+        let other = (Digest::from_bytes([2; 32]), "b");
+        assert_eq!(
+            outcomes.take(second(104), second(104), call(1), None, other),
+            Known::Conflict
+        );
         // It has never come.
         assert_eq!(
-            outcomes.take(second(104), second(104), call(2), again(RUN, 2), "c"),
+            outcomes.take(
+                second(104),
+                second(104),
+                call(2),
+                again(RUN, 2),
+                (REQUEST, "c")
+            ),
             Known::New
         );
         // The handler that was there before may have begun it, however short ago that was.
         let before = again(Incarnation::from_bytes([2; 16]), 0);
         assert_eq!(
-            outcomes.take(second(104), second(104), call(3), before, "d"),
+            outcomes.take(second(104), second(104), call(3), before, (REQUEST, "d")),
             Known::Forgotten
         );
         // It has come in time, and waited until the first was forgotten.
         assert_eq!(
-            outcomes.take(second(230), second(104), call(1), again(RUN, 3), "e"),
+            outcomes.take(
+                second(230),
+                second(104),
+                call(1),
+                again(RUN, 3),
+                (REQUEST, "e")
+            ),
             Known::Forgotten
         );
         // It was done, and is forgotten.
-        let late = outcomes.take(second(300), second(300), call(1), again(RUN, 199), "e");
+        let late = outcomes.take(
+            second(300),
+            second(300),
+            call(1),
+            again(RUN, 199),
+            (REQUEST, "e"),
+        );
         assert_eq!(late, Known::Forgotten);
     }
 
@@ -196,13 +241,19 @@ mod tests {
         let mut outcomes = Outcomes::new(RUN);
         let now = |n: u32| Instant::ZERO + Duration::from_millis(u64::from(n) + 1);
         for number in 0..5_000 {
-            let taken = outcomes.take(now(number), now(number), call(number), None, ());
+            let taken = outcomes.take(now(number), now(number), call(number), None, (REQUEST, ()));
             assert_eq!(taken, Known::New);
             outcomes.done(now(number), call(number), 1_000);
         }
         assert_eq!((outcomes.known.len(), outcomes.bytes), (4_096, 4_096_000));
         assert_eq!(
-            outcomes.take(now(5_000), now(5_000), call(1), again(RUN, 5), ()),
+            outcomes.take(
+                now(5_000),
+                now(5_000),
+                call(1),
+                again(RUN, 5),
+                (REQUEST, ())
+            ),
             Known::Forgotten
         );
         outcomes.done(now(5_001), call(9_999), BYTES_MAX);

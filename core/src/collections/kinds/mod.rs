@@ -2,6 +2,7 @@
 
 mod batch;
 mod cell;
+mod leases;
 mod map;
 mod once;
 mod queue;
@@ -13,6 +14,7 @@ mod vec;
 
 pub use self::batch::{Batch, ResultIndex, Results};
 pub use self::cell::Cell;
+pub(crate) use self::leases::TypedLeases;
 pub use self::map::Map;
 pub use self::once::Once;
 pub use self::queue::PriorityQueue;

@@ -1,25 +1,20 @@
 //! The builder of callers.
 
-use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 
-use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
 use smalti_base::id::FunctionId;
 use smalti_base::time::{Duration, Instant};
-use smalti_discovery::{Catalog, PeerInfo};
+use smalti_discovery::PeerInfo;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::Described;
-use smalti_messaging::functions::balance::Balance;
-use smalti_messaging::functions::retries::Retries;
 use tokio::sync::Semaphore;
 
-use super::{Caller, Core, State, TIMEOUT, UNDER_WAY_MAX};
+use super::shared::RUNNING_MAX;
+use super::{Caller, Core, TIMEOUT};
 use crate::discovery::{PeerCondition, PeerPredicate};
 use crate::functions::{Functions, call};
 use crate::meters::FunctionRole;
-use crate::task::Tasks;
 use crate::tickets::{TicketValidator, Validators};
 
 /// How a function is called. What is not set keeps its default.
@@ -28,8 +23,8 @@ pub struct CallerBuilder<Q, R, E> {
     functions: Functions,
     function: FunctionId,
     is_idempotent: bool,
-    is_patient: bool,
-    timeout: Option<Duration>,
+    excludes_local: bool,
+    pub(in crate::functions) timeout: Option<Duration>,
     predicates: Vec<PeerPredicate>,
     validators: Validators,
     online_when: PeerCondition,
@@ -43,7 +38,7 @@ impl<Q, R, E> std::fmt::Debug for CallerBuilder<Q, R, E> {
 }
 
 impl Functions {
-    /// Returns a builder for a caller of `function`. A node never calls its own handler.
+    /// Returns a builder for a caller of `function`.
     pub fn caller<Q: Datum, R: Datum, E: Datum>(
         &self,
         function: impl Into<FunctionId>,
@@ -58,7 +53,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
             functions,
             function,
             is_idempotent: false,
-            is_patient: false,
+            excludes_local: false,
             timeout: None,
             predicates: Vec::new(),
             validators: Validators::default(),
@@ -67,10 +62,18 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         }
     }
 
-    /// The function does no more when it runs twice than when it runs once: a call whose handler was lost is made again at another one, for a fifth of the calls at most. Default: it
-    /// may do more, and such a call ends by [`CallError::Unknown`](super::CallError::Unknown).
+    /// Marks the function as idempotent, so that a call is retried if its handler fails.
+    ///
+    /// Retries after a lost connection are limited to a fifth of the calls. By default, such a call
+    /// fails with [`CallError::Unknown`](super::CallError::Unknown).
     pub const fn idempotent(mut self) -> Self {
         self.is_idempotent = true;
+        self
+    }
+
+    /// Ignores the handler on this node, which is called like any other by default.
+    pub const fn exclude_local(mut self) -> Self {
+        self.excludes_local = true;
         self
     }
 
@@ -112,55 +115,42 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
         self
     }
 
-    /// The owner of tasks that belong to the caller.
-    pub(in crate::functions) fn tasks(&self) -> Tasks {
-        self.functions.0.tasks.child()
-    }
-
-    /// Tries again for as long as it takes, however many calls fail.
-    pub(in crate::functions) fn patient(mut self, default_timeout: Duration) -> Self {
-        self.timeout = self.timeout.or(Some(default_timeout));
-        self.is_patient = true;
-        self
-    }
-
-    /// Makes the caller. It finds handlers by the catalog.
+    /// Creates the caller, which finds handlers in the catalog.
     #[must_use]
     pub fn build(self) -> Caller<Q, R, E> {
-        let functions = self.functions;
-        let seed = functions.0.tasks.runtime().seed("caller");
-        let gate = functions
-            .0
-            .gates
-            .open(self.function.label(), self.validators);
-        let core = Core {
+        Caller {
+            timeout: self.timeout.unwrap_or(TIMEOUT),
+            core: self.into_core(),
+            not_after: Instant::FAR_FUTURE,
+            key: None,
+            route: None,
+            types: PhantomData,
+        }
+    }
+
+    pub(in crate::functions) fn into_core(self) -> Arc<Core> {
+        let Self {
+            functions,
+            function,
+            ..
+        } = self;
+        Arc::new(Core {
+            function,
+            is_idempotent: self.is_idempotent,
+            excludes_local: self.excludes_local,
             schema: call::schema::<Q, R, E>(),
             request: Described::of::<Q>(),
             predicates: self.predicates,
-            gate,
+            gate: functions.0.gates.open(function.label(), self.validators),
             online_when: self.online_when,
-            meter: functions.0.meters.open(
-                (self.function, FunctionRole::Caller),
-                &self.function.label(),
-            ),
-            places: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            state: Mutex::new(State {
-                catalog: Catalog::default(),
-                handlers: BTreeSet::new(),
-                others: BTreeSet::new(),
-                balance: Balance::default(),
-                retries: Retries::new(self.is_idempotent, self.is_patient),
-                rng: ChaCha8Rng::from_seed(seed),
-            }),
-            function: self.function,
+            meter: functions
+                .0
+                .meters
+                .open((function, FunctionRole::Caller), &function.label()),
+            running: Arc::new(Semaphore::new(RUNNING_MAX)),
+            pool: functions.pool(function),
+            state: Mutex::default(),
             functions,
-        };
-        Caller {
-            core: Arc::new(core),
-            timeout: self.timeout.unwrap_or(TIMEOUT),
-            not_after: Instant::FAR_FUTURE,
-            key: None,
-            types: PhantomData,
-        }
+        })
     }
 }

@@ -2,15 +2,19 @@
 
 use std::fmt;
 use std::future::poll_fn;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::call::Failure;
+use smalti_messaging::functions::pool::Health;
 use tokio_util::sync::ReusableBoxFuture;
 
-use super::ReplyReader;
+use super::transfer::Answered;
 use crate::functions::CallError;
+use crate::functions::attempt::Answer;
 
 /// A [`Stream`] of the replies to one call.
 ///
@@ -52,5 +56,65 @@ impl<R: Datum, E: Datum> Stream for Replies<R, E> {
 impl<R, E> fmt::Debug for Replies<R, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replies").finish_non_exhaustive()
+    }
+}
+
+/// Decodes the replies to one call.
+pub(in crate::functions) struct ReplyReader<R, E> {
+    call: Answered,
+    is_over: bool,
+    types: PhantomData<fn() -> (R, E)>,
+}
+
+impl<R: Datum, E: Datum> ReplyReader<R, E> {
+    pub(in crate::functions) const fn new(call: Answered) -> Self {
+        Self {
+            call,
+            is_over: false,
+            types: PhantomData,
+        }
+    }
+
+    /// Returns the next reply, or `None` after the last. Cancel safe.
+    pub(in crate::functions) async fn recv(&mut self) -> Option<Result<R, CallError<E>>> {
+        if self.is_over {
+            return None;
+        }
+        let answer = self.next_answer().await;
+        self.is_over = !matches!(answer, Ok(Answer::Reply(_, true)));
+        let sent = &self.call.sent;
+        let error = match answer {
+            Ok(Answer::Reply(bytes, _)) => {
+                return Some(sent.read_reply(bytes).map_err(CallError::Decode));
+            }
+            Ok(Answer::End) => return None,
+            Ok(Answer::Failed(bytes)) => sent
+                .read_error(bytes)
+                .map_or_else(CallError::Decode, CallError::Application),
+            Ok(Answer::NoReply) => CallError::NoReply,
+            Ok(Answer::Refused(_)) => CallError::Unknown,
+            Err(failure) => failure.into(),
+        };
+        self.call.running.health = Health::Failed;
+        Some(Err(error))
+    }
+
+    async fn next_answer(&mut self) -> Result<Answer, Failure> {
+        let Answered {
+            next,
+            sent,
+            running,
+            ..
+        } = &mut self.call;
+        if let Some(answer) = next.take() {
+            return Ok(answer);
+        }
+        let (core, attempt) = (&running.core, &running.attempt);
+        let (left, answer) = (
+            attempt.deadline.since(core.now()),
+            core.answer(attempt.peer, sent),
+        );
+        let answer = core.functions.0.tasks.timeout(left, "reply", answer).await;
+        answer.unwrap_or(Err(Failure::TimedOut))
     }
 }

@@ -12,7 +12,6 @@ use tokio_util::sync::ReusableBoxFuture;
 use super::Core;
 use crate::discovery::PeerCondition;
 use crate::task::stopped::Stopped;
-use crate::tickets::Gate;
 
 /// Creates conditions on the handlers that a [`Caller`](super::Caller) may call.
 ///
@@ -121,32 +120,6 @@ impl Condition {
         let entries = admitted.filter_map(|peer| catalog.get(peer));
         self.handlers.is_met_among(entries)
     }
-
-    /// Returns a future that resolves when the catalog or a ticket decision changes after this
-    /// call, and fails when the node shuts down.
-    fn next_change(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
-        let shared = &self.core.functions.0;
-        let shutdown = shared.shutdown.clone();
-        let mut catalog = shared.discovery.catalog_watch_for(&self.core.predicates);
-        catalog.mark_seen();
-        let mut decisions = self.core.gate.as_ref().map(Gate::decisions);
-        if let Some(decisions) = &mut decisions {
-            decisions.borrow_and_update();
-        }
-        let decided = async move {
-            match &mut decisions {
-                Some(decisions) => decisions.changed().await,
-                None => std::future::pending().await,
-            }
-        };
-        async move {
-            crate::select! {
-                () = shutdown.cancelled() => Err(Stopped::ShutDown),
-                changed = catalog.changed() => changed.map(drop),
-                decided = decided => decided.map_err(|_| Stopped::ShutDown),
-            }
-        }
-    }
 }
 
 impl Future for Condition {
@@ -159,7 +132,7 @@ impl Future for Condition {
                 None => Ok(()),
             };
             // Subscribe before evaluating, so that no change is missed in between.
-            self.changed = Some(ReusableBoxFuture::new(self.next_change()));
+            self.changed = Some(ReusableBoxFuture::new(self.core.next_change()));
             let is_met = self.is_condition_met();
             if !std::mem::replace(&mut self.was_met, is_met) && is_met {
                 return Poll::Ready(Ok(()));

@@ -95,8 +95,19 @@ impl NetworkBuilder {
             secrets,
         };
         let (detours, unreachable) = mpsc::unbounded_channel();
-        let connections =
-            Connections::start(tasks.clone(), endpoint.clone(), local, protocols, detours);
+        let heartbeat_interval = self
+            .bonds
+            .as_ref()
+            .unwrap_or(&self.config.bonds)
+            .heartbeat_interval;
+        let connections = Connections::start(
+            tasks.clone(),
+            endpoint.clone(),
+            local,
+            protocols,
+            detours,
+            heartbeat_interval,
+        );
         let identity = Identity {
             network: self.network,
             secret_key: state.secret_key.clone(),

@@ -108,6 +108,7 @@ fn change_line(change: &JsonChange, watch: bool) -> Line {
     }
     line.with("key", change.key.as_ref())
         .with("priority", change.priority.as_ref())
+        .with("lease", change.lease.as_ref())
         .with("value", change.value.as_ref())
 }
 

@@ -25,7 +25,7 @@ const KEY_LEN_MAX: usize = 100;
 /// The fields of a lease that are shown.
 #[derive(Deserialize)]
 struct Entry {
-    holder: Option<String>,
+    holder: String,
     token: u64,
 }
 
@@ -67,15 +67,17 @@ async fn read(
         let JsonEvent::Change(change) = event else {
             continue;
         };
-        let entry = serde_json::from_str::<Entry>(&change.value.unwrap_or_default());
+        let entry = serde_json::from_str::<Entry>(&change.lease.unwrap_or_default());
         let entry = entry.map_err(|_| Failure::Impossible("invalid lease".to_owned()))?;
-        let Some(holder) = entry.holder else { continue };
         if held.len() == LEASES_MAX {
             return Ok(false);
         }
         held.push(Lease {
             key: escape_within(&change.key.unwrap_or_default(), KEY_LEN_MAX),
-            holder: holder.parse::<PeerId>().map_err(|error| failed(&error))?,
+            holder: entry
+                .holder
+                .parse::<PeerId>()
+                .map_err(|error| failed(&error))?,
             token: entry.token,
         });
     }

@@ -201,7 +201,7 @@ async fn inspect_shows_lease_holders_only_to_readers() {
     assert_eq!(group["leases"]["held"][0]["key"], "\"payroll\"");
     let entry = output(&node, "get open reports").await;
     let entry: Value = serde_json::from_str(&entry).unwrap();
-    assert_eq!(entry["value"]["holder"], node.local().id().to_string());
+    assert_eq!(entry["lease"]["holder"], node.local().id().to_string());
     node.shutdown().await;
 }
 

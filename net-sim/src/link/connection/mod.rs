@@ -13,7 +13,7 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::text;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
-use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
+use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError, limits};
 
 use self::recovery::REORDERING_PACKETS;
 use super::packet::{
@@ -133,6 +133,7 @@ pub(in crate::link) struct Connection {
     received_bytes: u64,
     consumed_bytes: u64,
     max_data: u64,
+    receive_window: u64,
     /// Control frames that wait to be sent.
     control: VecDeque<Frame>,
     datagrams_out: VecDeque<Bytes>,
@@ -192,6 +193,7 @@ impl Connection {
             received_bytes: 0,
             consumed_bytes: 0,
             max_data: CONNECTION_WINDOW,
+            receive_window: CONNECTION_WINDOW,
             control: VecDeque::new(),
             datagrams_out: VecDeque::new(),
             datagrams_in: VecDeque::new(),
@@ -226,6 +228,16 @@ impl Connection {
         let id = self.next_stream;
         self.next_stream += 2;
         self.streams.insert(id, Stream::new());
+        let required = |streams| limits::connection_window_for(streams, limits::STREAM_WINDOW);
+        if required(self.streams.len()) > self.receive_window {
+            let opened = self
+                .streams
+                .keys()
+                .filter(|other| *other % 2 == id % 2)
+                .count();
+            self.receive_window = self.receive_window.max(required(opened));
+            self.consume(0);
+        }
         Some(id)
     }
 
@@ -644,8 +656,8 @@ impl Connection {
     /// `len` more bytes have been read, or never will be.
     fn consume(&mut self, len: u64) {
         self.consumed_bytes += len;
-        let max = self.consumed_bytes + CONNECTION_WINDOW;
-        if max >= self.max_data + CONNECTION_WINDOW / CREDIT_FRACTION {
+        let max = self.consumed_bytes + self.receive_window;
+        if max >= self.max_data + self.receive_window / CREDIT_FRACTION {
             self.max_data = max;
             self.control.push_back(Frame::MaxData(max));
         }

@@ -69,12 +69,7 @@ fn a_node_that_pings_seldom_is_heard_by_one_that_pings_often() {
         world.start(node);
         world.join(node, 1, 1);
     }
-    // The first finds out how long the other is silent.
-    world.run(SECOND * 10);
-    for _ in 0..600 {
-        world.run(SECOND / 10);
-        assert!(world.silent(0).is_empty());
-    }
+    world.run(SECOND * 70);
     assert_eq!(losses(&world, 0), []);
     assert_mesh(&world, &[1]);
 }
@@ -131,30 +126,17 @@ fn the_pings_of_a_busy_link_go_with_its_messages() {
     // But for some answers to them.
     let others = world.frames - before - 2 * 600;
     assert!(others < 30, "{others} frames without a message");
-    assert!((0..2).all(|node| world.silent(node).is_empty()));
 }
 
 #[test]
-fn a_node_that_falls_silent_is_missed_in_all_its_groups_long_before_its_link_is_lost() {
-    let numbers = [1, 2, 3];
-    let mut world = World::with_groups(1, 3, &numbers);
-    world.run(SECOND * 70);
-    assert!((0..3).all(|node| world.silent(node).is_empty()));
+fn a_short_stall_does_not_close_a_link() {
+    let mut world = World::with_groups(1, 3, &[1, 2, 3]);
+    world.run(SECOND * 10);
     world.set_stalled(0, 2, true);
-    world.run(Duration::from_millis(300));
-    assert!(world.silent(0).is_empty(), "it may be a pause");
-    world.run(Duration::from_millis(450));
-    assert_eq!(world.silent(0), numbers.map(|it| (group(it), 2)).into());
-    assert_eq!(world.silent(2), numbers.map(|it| (group(it), 0)).into());
-    assert!(world.silent(1).is_empty());
-    world.set_stalled(0, 2, false);
     world.run(SECOND);
-    assert!((0..3).all(|node| world.silent(node).is_empty()));
+    world.set_stalled(0, 2, false);
+    world.run(SECOND * 10);
     assert_eq!(losses(&world, 0), []);
-    // This node did not run itself: nobody has fallen silent.
-    world.pause(1, SECOND * 3);
-    world.run(SECOND * 3 + Duration::from_millis(100));
-    assert!(world.silent(1).is_empty());
 }
 
 #[test]

@@ -137,8 +137,6 @@ impl Case {
                 Output::Event(event) => event,
                 other => panic!("{other:?}"),
             })
-            // `BondsNode` checks these events.
-            .filter(|event| !matches!(event, Event::Heard { .. }))
             .collect()
     }
 

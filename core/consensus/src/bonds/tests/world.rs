@@ -383,14 +383,6 @@ impl World {
         node.is_some_and(|node| node.machine.has_bond(group(number), self.ids[with]))
     }
 
-    /// Returns the bonds whose peer the node has reported as unreachable.
-    pub(super) fn silent(&self, at: usize) -> BTreeSet<(GroupId, usize)> {
-        let bonds = self.node(at).machine.unreachable();
-        bonds
-            .map(|(group, peer)| (group, self.index(peer)))
-            .collect()
-    }
-
     pub(super) fn are_bonded(&self, number: u8, a: usize, b: usize) -> bool {
         self.is_bonded(a, number, b) && self.is_bonded(b, number, a)
     }
@@ -656,9 +648,7 @@ impl World {
             let ours = &self.node(index).groups[group];
             assert_eq!(ours, theirs, "bonded with another key");
         }
-        if !matches!(event, Event::Heard { .. }) {
-            self.nodes[index].as_mut().unwrap().events.push(event);
-        }
+        self.nodes[index].as_mut().unwrap().events.push(event);
     }
 
     fn index(&self, peer: PeerId) -> usize {

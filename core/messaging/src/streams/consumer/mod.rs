@@ -116,6 +116,9 @@ pub enum Input {
     },
     /// What speaks against each producer now: the answer to [`Output::Review`].
     Reviewed(BTreeMap<PeerId, Cost>),
+    /// The peers that the failure detector suspects now. A suspected producer stays subscribed, but
+    /// does not count towards [`max_producers`](Config::max_producers), so a standby takes over.
+    Suspects(BTreeSet<PeerId>),
     /// This node's own entry has changed: a producer that refused it may accept it now.
     LocalChanged,
     /// A producer has no place free, and lets the consumer wait for one.
@@ -347,6 +350,7 @@ pub struct Machine {
     producers: BTreeMap<PeerId, Producer>,
     /// Those on standby.
     standby: BTreeSet<PeerId>,
+    suspects: BTreeSet<PeerId>,
     attempts: BTreeMap<AttemptId, PeerId>,
     /// Subscriptions that were given up, and where they ended is not known yet.
     leaving: BTreeMap<AttemptId, PeerId>,
@@ -382,6 +386,7 @@ impl Machine {
             rng,
             producers: BTreeMap::new(),
             standby: BTreeSet::new(),
+            suspects: BTreeSet::new(),
             attempts: BTreeMap::new(),
             leaving: BTreeMap::new(),
             seen,
@@ -416,6 +421,16 @@ impl Machine {
             },
             Link::Incompatible { difference, .. } => State::Incompatible(difference.clone()),
         })
+    }
+
+    /// Returns the producers that the failure detector must watch. There are none unless another
+    /// producer could replace them, because watching an idle subscription costs traffic.
+    #[must_use]
+    pub fn watched(&self) -> BTreeSet<PeerId> {
+        match self.producers.len() > self.max_producers() {
+            true => self.attempts.values().copied().collect(),
+            false => BTreeSet::new(),
+        }
     }
 
     /// Handles a producer that the catalog no longer lists.
@@ -503,7 +518,7 @@ impl Machine {
             None => Some(usize::MAX),
             Some(_) => self.max_producers().checked_sub(self.used().count()),
         };
-        let Some(wanted) = wanted else {
+        let Some(mut wanted) = wanted else {
             return;
         };
         // Where the last subscription has ended is known first: the next one begins there.
@@ -511,9 +526,12 @@ impl Machine {
         let mut standby: Vec<PeerId> = standby.filter(|peer| !self.is_leaving(peer)).collect();
         if standby.len() > wanted {
             standby.sort_by(|one, other| self.prefer(one, other));
-            standby.truncate(wanted);
         }
         for peer in standby {
+            if wanted == 0 {
+                break;
+            }
+            wanted -= usize::from(!self.suspects.contains(&peer));
             self.connect(peer);
         }
         let has_cost = |peer| {
@@ -540,6 +558,7 @@ impl Machine {
             self.producers.get(peer).is_some_and(|producer| {
                 let link = producer.link.as_ref();
                 producer.named
+                    && !self.suspects.contains(peer)
                     && matches!(link, Some(Link::Connecting(_) | Link::Subscribed { .. }))
             })
         })
@@ -547,9 +566,13 @@ impl Machine {
 
     fn prefer(&self, one: &PeerId, other: &PeerId) -> std::cmp::Ordering {
         match (self.producers.get(one), self.producers.get(other)) {
-            (Some(one), Some(other)) => {
-                let order = one.cost.compare(&other.cost);
-                order.then(one.lot.cmp(&other.lot))
+            (Some(first), Some(second)) => {
+                let order = self
+                    .suspects
+                    .contains(one)
+                    .cmp(&self.suspects.contains(other));
+                let order = order.then_with(|| first.cost.compare(&second.cost));
+                order.then(first.lot.cmp(&second.lot))
             }
             _ => one.cmp(other),
         }
@@ -859,6 +882,7 @@ impl smalti_base::Machine for Machine {
                     .for_each(|candidate| self.named(candidate));
             }
             Input::Reviewed(costs) => self.reviewed(costs),
+            Input::Suspects(suspects) => self.suspects = suspects,
             Input::LocalChanged => {
                 let refused: Vec<PeerId> = self
                     .producers

@@ -1,0 +1,363 @@
+//! The leases and waiters of one node.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+#[cfg(feature = "testing")]
+use smalti_base::Mutant;
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant, WallTime};
+
+use super::expiry::Expiry;
+use super::table::{
+    ClaimId, Header, LeaseOperation, LeaseTable, Request, SessionId, Update, UpdateReply,
+};
+
+/// The maximum size of the requests in one command, in bytes, unless there is only one.
+pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// The maximum number of releases in one command. Each takes at most 10 bytes.
+const RELEASES_MAX: usize = 16_384;
+
+/// A reading of both clocks of a node.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Moment {
+    /// The monotonic clock.
+    pub monotonic: Instant,
+    /// The wall clock.
+    pub wall: WallTime,
+}
+
+impl Moment {
+    /// Returns whether either clock has reached `deadline`.
+    ///
+    /// Safety: the monotonic clock stops while the machine is suspended, and the wall clock can be
+    /// set back. A lease is valid only if both agree.
+    #[must_use]
+    pub fn has_reached(self, deadline: Self) -> bool {
+        self.monotonic >= deadline.monotonic || self.wall >= deadline.wall
+    }
+}
+
+/// The settings of a [`Client`].
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// This node.
+    pub local: PeerId,
+    /// The TTL of the node's sessions.
+    pub ttl: Duration,
+    /// The lowest token that the node's requests may receive.
+    pub min_token: u64,
+}
+
+/// An event for the application. All events must be delivered before the next command is submitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The claim holds its key with this fencing token, until [`Client::deadline`].
+    Granted(ClaimId, u64),
+    /// The key is held, and the request may not wait.
+    Denied(ClaimId),
+    /// The request has failed, because its command has failed or the client has closed.
+    Failed(ClaimId),
+    /// The claim no longer holds its key.
+    Lost(ClaimId),
+    /// The first attempt to release the claim has completed.
+    Released(ClaimId),
+}
+
+/// The command that is being executed.
+enum InFlight {
+    Update {
+        sent: Moment,
+        header: Header,
+        requests: Vec<ClaimId>,
+    },
+    Expire,
+}
+
+/// A request and its encoded size.
+type SizedRequest = (Request, usize);
+
+/// The state machine of one node. See the [module](super).
+///
+/// The client has at most one command in flight, which orders its updates and batches its requests.
+pub struct Client {
+    settings: Settings,
+    last_session: SessionId,
+    /// The session that may exist in the table.
+    session: Option<SessionId>,
+    sequence: u64,
+    unsent: BTreeMap<ClaimId, SizedRequest>,
+    /// The requests that are in flight or queued in the table.
+    waiting: BTreeMap<ClaimId, SizedRequest>,
+    held: BTreeSet<ClaimId>,
+    /// The claims that must be removed from the table.
+    releases: BTreeSet<ClaimId>,
+    in_flight: Option<InFlight>,
+    deadline: Moment,
+    renew_at: Instant,
+    /// No update is sent before this time, because the previous one has failed.
+    retry_at: Instant,
+    is_closed: bool,
+    expiry: Expiry,
+    events: VecDeque<Event>,
+    #[cfg(feature = "testing")]
+    pub(super) mutant: Option<Mutant>,
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client")
+            .field("session", &self.session)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// Creates a client, whose session identifiers are derived from `random`.
+    #[must_use]
+    pub fn new(settings: Settings, random: u64) -> Self {
+        Self {
+            settings,
+            last_session: random,
+            session: None,
+            sequence: 0,
+            unsent: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            held: BTreeSet::new(),
+            releases: BTreeSet::new(),
+            in_flight: None,
+            deadline: Moment::default(),
+            renew_at: Instant::ZERO,
+            retry_at: Instant::ZERO,
+            is_closed: false,
+            expiry: Expiry::default(),
+            events: VecDeque::new(),
+            #[cfg(feature = "testing")]
+            mutant: None,
+        }
+    }
+
+    /// Returns the time until which the held leases are valid.
+    #[must_use]
+    pub const fn deadline(&self) -> Moment {
+        self.deadline
+    }
+
+    /// Returns whether the client has closed and has nothing left to release.
+    #[must_use]
+    pub const fn is_finished(&self) -> bool {
+        self.is_closed && self.session.is_none()
+    }
+
+    /// Requests a key. `len` is the encoded size of the request.
+    pub fn acquire(&mut self, request: Request, len: usize) {
+        match self.is_closed {
+            true => self.events.push_back(Event::Failed(request.id)),
+            false => drop(self.unsent.insert(request.id, (request, len))),
+        }
+    }
+
+    /// Releases a lease, or withdraws a request.
+    pub fn release(&mut self, claim: ClaimId) {
+        self.unsent.remove(&claim);
+        if self.held.remove(&claim) || self.waiting.remove(&claim).is_some() {
+            self.releases.insert(claim);
+        }
+    }
+
+    /// Ends all leases and requests, and makes one attempt to remove the session.
+    pub fn close(&mut self) {
+        self.is_closed = true;
+        self.retry_at = Instant::ZERO;
+        // Safety: the application must learn of the loss before the next holder is granted the key.
+        if !mutant!(self, ReleasedWhileHeld) {
+            self.lose_leases();
+        }
+        let requests = [&mut self.waiting, &mut self.unsent].map(std::mem::take);
+        self.events.extend(
+            requests
+                .iter()
+                .flat_map(BTreeMap::keys)
+                .copied()
+                .map(Event::Failed),
+        );
+    }
+
+    /// Returns the next event.
+    pub fn poll_event(&mut self) -> Option<Event> {
+        self.events.pop_front()
+    }
+
+    /// Reads the local replica of the table. Call this whenever the table changes or a timer fires.
+    pub fn observe(&mut self, now: Moment, table: &LeaseTable) {
+        self.expiry.observe(now.monotonic, table, self.session);
+        if self.has_lapsed(now) {
+            self.lose_leases();
+        } else if let Some(session) = self.session {
+            // Only this client or an expiry can revoke a grant, so a lagging replica is sufficient.
+            self.waiting.retain(|id, _| {
+                let token = table.granted(session, *id);
+                self.events
+                    .extend(token.map(|token| Event::Granted(*id, token)));
+                self.held.extend(token.map(|_| *id));
+                token.is_none()
+            });
+        }
+    }
+
+    /// Returns the next command, whose result must be passed to [`completed`](Self::completed).
+    pub fn poll_command(&mut self, now: Moment, is_leader: bool) -> Option<LeaseOperation> {
+        if self.in_flight.is_some() || self.is_finished() {
+            return None;
+        }
+        let must_renew = now.monotonic >= self.renew_at || self.has_lapsed(now);
+        let is_urgent = self.session.is_some() && (must_renew || self.is_closed);
+        let may_update = now.monotonic >= self.retry_at;
+        // Expiries precede ordinary requests, or else a busy node would never send one.
+        if !(is_urgent && may_update) {
+            let due = self.expiry.take_due(now.monotonic, is_leader);
+            if !due.is_empty() {
+                self.in_flight = Some(InFlight::Expire);
+                return Some(LeaseOperation::Expire(due));
+            }
+        }
+        let has_work = is_urgent || !self.unsent.is_empty() || !self.releases.is_empty();
+        (has_work && may_update).then(|| LeaseOperation::Update(self.next_update(now)))
+    }
+
+    /// Returns the next time at which the client must be polled.
+    #[must_use]
+    pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
+        let renewal = self.session.map(|_| self.renew_at);
+        let loss = self.held.first().map(|_| self.deadline.monotonic);
+        let times = [renewal, loss, Some(self.retry_at), self.expiry.next(now)];
+        times.into_iter().flatten().filter(|at| *at > now).min()
+    }
+
+    /// Handles the reply to the command in flight. `None` means that the command has failed, and may
+    /// or may not have been applied.
+    pub fn completed(&mut self, now: Moment, reply: Option<UpdateReply>) {
+        let Some(InFlight::Update {
+            sent,
+            header,
+            requests,
+        }) = self.in_flight.take()
+        else {
+            return;
+        };
+        // A lease that has lapsed stays lost, even if this renewal has succeeded.
+        if self.has_lapsed(now) {
+            self.lose_leases();
+        }
+        self.events
+            .extend(header.releases.iter().copied().map(Event::Released));
+        let Some(reply) = reply else {
+            return self.failed(now.monotonic, header, requests);
+        };
+        let (is_open, denied) = reply.unwrap_or_default();
+        for id in denied {
+            self.events
+                .extend(self.waiting.remove(&id).map(|_| Event::Denied(id)));
+        }
+        if !is_open {
+            return self.end_session();
+        }
+        // Safety: other nodes may have observed the renewal as soon as it was sent.
+        let start = if mutant!(self, LeaseTimedFromReply) {
+            now
+        } else {
+            sent
+        };
+        let ttl = self.settings.ttl;
+        self.deadline = Moment {
+            monotonic: start.monotonic + ttl,
+            wall: start.wall + ttl,
+        };
+        self.renew_at = sent.monotonic + ttl / 3;
+    }
+
+    fn failed(&mut self, now: Instant, header: Header, requests: Vec<ClaimId>) {
+        for id in requests {
+            if self.waiting.remove(&id).is_some() {
+                self.events.push_back(Event::Failed(id));
+                self.releases.insert(id);
+            }
+        }
+        // Liveness: renewals would keep a claim that was never released alive indefinitely.
+        if !mutant!(self, FailedReleaseForgotten) {
+            self.releases.extend(header.releases);
+        }
+        // Safety: a delayed opening update could recreate the session after its expiry, so the
+        // session is abandoned. If it exists, it expires.
+        if header.opens.is_some() || self.is_closed {
+            self.end_session();
+        }
+        self.retry_at = now + (self.settings.ttl / 12).min(Duration::from_millis(100));
+    }
+
+    fn has_lapsed(&self, now: Moment) -> bool {
+        match mutant!(self, SuspendIgnored) {
+            true => now.monotonic >= self.deadline.monotonic,
+            false => now.has_reached(self.deadline),
+        }
+    }
+
+    fn lose_leases(&mut self) {
+        self.events
+            .extend(self.held.iter().copied().map(Event::Lost));
+        self.releases.append(&mut self.held);
+    }
+
+    /// Forgets the session. Its waiters are queued again in the next one.
+    fn end_session(&mut self) {
+        self.lose_leases();
+        self.events.extend(
+            std::mem::take(&mut self.releases)
+                .into_iter()
+                .map(Event::Released),
+        );
+        self.unsent.append(&mut self.waiting);
+        (self.session, self.deadline) = (None, Moment::default());
+    }
+
+    fn next_update(&mut self, now: Moment) -> Update {
+        let Settings {
+            local,
+            ttl,
+            min_token,
+        } = self.settings;
+        let ttl_ms = u64::try_from(ttl.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
+        let opens = self.session.is_none().then_some((local, ttl_ms));
+        self.last_session = self.last_session.wrapping_add(opens.is_some().into());
+        self.session = Some(self.last_session);
+        self.sequence += 1;
+        let releases = std::iter::from_fn(|| self.releases.pop_first());
+        let header = Header {
+            session: self.last_session,
+            sequence: self.sequence,
+            opens,
+            closes: self.is_closed,
+            min_token: min_token.max(now.wall.as_micros()),
+            releases: releases.take(RELEASES_MAX).collect(),
+        };
+        let (mut requests, mut bytes) = (Vec::new(), 0);
+        while let Some(next) = self.unsent.first_entry() {
+            bytes += next.get().1;
+            if bytes > REQUEST_BYTES_MAX
+                && !requests.is_empty()
+                && !mutant!(self, LeaseCommandUnbounded)
+            {
+                break;
+            }
+            let (id, sized) = next.remove_entry();
+            requests.push(sized.0.clone());
+            self.waiting.insert(id, sized);
+        }
+        self.in_flight = Some(InFlight::Update {
+            sent: now,
+            header: header.clone(),
+            requests: requests.iter().map(|it| it.id).collect(),
+        });
+        Update { header, requests }
+    }
+}

@@ -1,0 +1,172 @@
+//! The encoding of lease commands and snapshots.
+
+use std::sync::Arc;
+
+use smalti_base::id::PeerId;
+use smalti_consensus::RestoreError;
+
+use super::table::{
+    Claim, ClaimId, LeaseOperation, LeaseTable, Request, Session, SessionId, Update,
+};
+use crate::caller::Caller;
+use crate::codec::{Decode, Decoder, Encode, Encoder, Unreadable, Unwritable, field, put, unknown};
+use crate::command::Failure;
+use crate::contents::Kind;
+use crate::element::{AnyKey, KeyType};
+use crate::history::Noted;
+use crate::snapshot::malformed;
+use crate::value::{AnyValue, ValueType};
+use crate::{AnyChange, Reply};
+
+type Types = (KeyType, ValueType);
+
+impl Encode for Request {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        (self.id, self.may_wait, &self.key, &self.value).encode(to)
+    }
+}
+
+impl Decode for Request {
+    type Types = Types;
+
+    fn decode(from: &mut Decoder<'_>, (key, value): Types, _: u32) -> Result<Self, Unreadable> {
+        let (id, may_wait) = from.next()?;
+        Ok(Self {
+            id,
+            may_wait,
+            key: field(from, key)?,
+            value: field(from, value)?,
+        })
+    }
+}
+
+impl Encode for LeaseOperation {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        match self {
+            Self::Update(update) => {
+                put(&(0_u32, &update.header), to)?;
+                update.requests.encode(to)
+            }
+            Self::Expire(sessions) => put(&(1_u32, sessions), to),
+        }
+    }
+}
+
+impl Decode for LeaseOperation {
+    type Types = Types;
+
+    fn decode(from: &mut Decoder<'_>, types: Types, _: u32) -> Result<Self, Unreadable> {
+        match from.next()? {
+            0_u32 => Ok(Self::Update(Update {
+                header: from.next()?,
+                requests: field(from, types)?,
+            })),
+            1 => Ok(Self::Expire(from.next()?)),
+            _ => Err(unknown()),
+        }
+    }
+}
+
+/// A part of a snapshot. The sessions precede the claims, which are sorted by key and token.
+pub(crate) enum Item {
+    LastToken(u64),
+    /// The identifier, owner, TTL and sequence number of a session.
+    Session((SessionId, PeerId, u64, u64)),
+    /// The token, session and identifier of a claim, and its key and value.
+    Claim((u64, SessionId, ClaimId), AnyKey, AnyValue),
+}
+
+impl Encode for Item {
+    fn encode(&self, to: &mut Encoder) -> Result<(), Unwritable> {
+        match self {
+            Self::LastToken(token) => put(&(0_u32, token), to),
+            Self::Session(session) => put(&(1_u32, session), to),
+            Self::Claim(claim, key, value) => (2_u32, claim, key, value).encode(to),
+        }
+    }
+}
+
+impl Decode for Item {
+    type Types = Types;
+
+    fn decode(from: &mut Decoder<'_>, (key, value): Types, _: u32) -> Result<Self, Unreadable> {
+        match from.next()? {
+            0_u32 => Ok(Self::LastToken(from.next()?)),
+            1 => Ok(Self::Session(from.next()?)),
+            2 => Ok(Self::Claim(
+                from.next()?,
+                field(from, key)?,
+                field(from, value)?,
+            )),
+            _ => Err(unknown()),
+        }
+    }
+}
+
+impl Kind for LeaseTable {
+    type Operation = LeaseOperation;
+    type Item = Item;
+
+    fn types(&self) -> (Types, Types) {
+        (self.types, self.types)
+    }
+
+    fn lowest_key(&self, _: u8) -> Option<&AnyKey> {
+        self.queues.get_min().map(|(key, _)| key)
+    }
+
+    fn carry_out(
+        &mut self,
+        operation: LeaseOperation,
+        caller: &mut Caller,
+        changes: &mut Noted<AnyChange>,
+    ) -> Result<Reply, Failure> {
+        Ok(caller.reply(&self.execute(operation, changes)))
+    }
+
+    fn items(&self) -> impl Iterator<Item = impl Encode> {
+        let last_token = (self.last_token > 0).then_some(Item::LastToken(self.last_token));
+        let sessions = self.sessions.iter();
+        let sessions =
+            sessions.map(|(id, it)| Item::Session((*id, it.owner, it.ttl_ms, it.sequence)));
+        let claims = self.queues.iter().flat_map(|(key, queue)| {
+            let item = |it: &Claim| {
+                Item::Claim((it.token, it.session, it.id), key.clone(), it.value.clone())
+            };
+            queue.iter().map(item)
+        });
+        last_token.into_iter().chain(sessions).chain(claims)
+    }
+
+    fn put_item(&mut self, item: Item) -> Result<(), RestoreError> {
+        let is_valid = match item {
+            Item::LastToken(token) => std::mem::replace(&mut self.last_token, token) == 0,
+            Item::Session((id, owner, ttl_ms, sequence)) => {
+                let session = Session {
+                    owner,
+                    ttl_ms,
+                    sequence,
+                    claims: im::OrdMap::new(),
+                };
+                self.sessions.insert(id, session).is_none()
+            }
+            Item::Claim((token, session, id), key, value) => {
+                let owner = self.sessions.get_mut(&session);
+                let is_new =
+                    owner.is_some_and(|it| it.claims.insert(id, (key.clone(), token)).is_none());
+                let queue = Arc::make_mut(self.queues.entry(key).or_default());
+                let is_last = queue.back().is_none_or(|last| last.token < token);
+                queue.push_back(Claim {
+                    token,
+                    session,
+                    id,
+                    value,
+                });
+                is_new && is_last && token <= self.last_token
+            }
+        };
+        is_valid
+            .then_some(())
+            .ok_or_else(|| malformed("the lease table is inconsistent"))
+    }
+}

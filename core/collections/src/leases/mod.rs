@@ -1,0 +1,25 @@
+//! Leases as two sans-IO state machines.
+//!
+//! The replicated [`LeaseTable`] has a FIFO queue of *claims* for each key, and the first claim
+//! holds the key. Every claim belongs to the *session* of a node. As in etcd and ZooKeeper, a node
+//! renews its session instead of each key, and the expiry of a session removes all its claims. A
+//! renewal or an expiry therefore has a constant size.
+//!
+//! Each node runs a [`Client`], which submits the node's requests, renews its session, decides when
+//! the node's leases are lost, and expires the sessions of other nodes.
+//!
+//! # Safety argument
+//! A client considers its leases valid until one TTL after it *sent* its last successful renewal.
+//! Other nodes wait for 1.25 TTL after they *observed* that renewal, which is later, and their expiry
+//! applies only if the session has not been renewed since. The holder thus stops first, unless one
+//! clock runs 25 % faster than another (Gray and Cheriton, *Leases*, 1989).
+
+mod client;
+mod codec;
+mod expiry;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub use client::{Client, Event, Moment, Settings};
+pub use table::{ClaimId, Holder, LeaseOperation, LeaseTable, Request, Update, UpdateReply};

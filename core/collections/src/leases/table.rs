@@ -1,0 +1,304 @@
+//! The replicated state of a set of leases.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+#[cfg(feature = "testing")]
+use smalti_base::Mutant;
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+
+use crate::contents::Probe;
+use crate::element::{AnyKey, KeyType};
+use crate::history::Noted;
+use crate::value::{AnyValue, ValueType};
+use crate::{AnyChange, QueueChange};
+
+/// A random identifier, which a client never uses for a second session.
+pub(super) type SessionId = u64;
+
+/// Identifies a claim among those of one node.
+pub type ClaimId = u64;
+
+/// The result of an update: whether the session is still open, and the requests that were denied.
+/// It is `None` if the session does not exist or the update is stale.
+pub type UpdateReply = Option<(bool, Vec<ClaimId>)>;
+
+/// The holder of a key, as the command-line tool shows it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Holder {
+    holder: PeerId,
+    token: u64,
+    ttl_ms: u64,
+}
+
+/// A request for a key.
+#[derive(Clone, Debug)]
+pub struct Request {
+    /// The identifier of the resulting claim.
+    pub id: ClaimId,
+    /// Whether the request is queued if the key is held. Otherwise it is denied.
+    pub may_wait: bool,
+    /// The key.
+    pub key: AnyKey,
+    /// The value that the holder publishes.
+    pub value: AnyValue,
+}
+
+/// The part of an [`Update`] that has no keys or values.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Header {
+    pub(super) session: SessionId,
+    /// Increases with each update of the client.
+    pub(super) sequence: u64,
+    /// The owner and the TTL in milliseconds, if this update creates the session.
+    pub(super) opens: Option<(PeerId, u64)>,
+    /// Whether all claims of the session are released.
+    pub(super) closes: bool,
+    /// The minimum of later tokens. It keeps tokens increasing if the table has been lost.
+    pub(super) min_token: u64,
+    pub(super) releases: Vec<ClaimId>,
+}
+
+/// Renews a session, releases claims, and then queues new ones.
+#[derive(Clone, Debug)]
+pub struct Update {
+    pub(super) header: Header,
+    pub(super) requests: Vec<Request>,
+}
+
+/// A command for a [`LeaseTable`].
+#[derive(Clone, Debug)]
+pub enum LeaseOperation {
+    /// An update from the owner of a session.
+    Update(Update),
+    /// Removes the sessions whose last update still has the given sequence number.
+    Expire(Vec<(SessionId, u64)>),
+}
+
+#[derive(Clone)]
+pub(super) struct Session {
+    pub(super) owner: PeerId,
+    pub(super) ttl_ms: u64,
+    pub(super) sequence: u64,
+    /// The key and the token of each claim.
+    pub(super) claims: im::OrdMap<ClaimId, (AnyKey, u64)>,
+}
+
+#[derive(Clone)]
+pub(super) struct Claim {
+    /// Assigned when the claim is queued. The queue is FIFO, so each holder has a higher token.
+    pub(super) token: u64,
+    pub(super) session: SessionId,
+    pub(super) id: ClaimId,
+    pub(super) value: AnyValue,
+}
+
+/// The sessions and claims of a set of leases. A key without a claim occupies no memory.
+#[derive(Clone)]
+pub struct LeaseTable {
+    pub(super) last_token: u64,
+    pub(super) sessions: im::OrdMap<SessionId, Session>,
+    /// No queue is empty, and each is sorted by token.
+    pub(super) queues: im::OrdMap<AnyKey, Arc<VecDeque<Claim>>>,
+    pub(super) types: (KeyType, ValueType),
+    #[cfg(feature = "testing")]
+    pub(super) mutant: Option<Mutant>,
+}
+
+impl LeaseTable {
+    /// Creates an empty table.
+    #[must_use]
+    pub fn new(types: (KeyType, ValueType)) -> Self {
+        Self {
+            last_token: 0,
+            sessions: im::OrdMap::new(),
+            queues: im::OrdMap::new(),
+            types,
+            #[cfg(feature = "testing")]
+            mutant: None,
+        }
+    }
+
+    pub(crate) const fn element_types(&self) -> (KeyType, ValueType) {
+        self.types
+    }
+
+    /// Returns the value of the holder of `key`.
+    #[must_use]
+    pub fn get(&self, key: &Probe<'_>) -> Option<&AnyValue> {
+        Some(&self.queues.get(key)?.front()?.value)
+    }
+
+    /// Returns the held keys in ascending order, with the values of their holders.
+    pub fn into_entries(self) -> impl Iterator<Item = (AnyKey, AnyValue)> {
+        let queues = self.queues.into_iter();
+        queues.filter_map(|(key, queue)| Some((key, queue.front()?.value.clone())))
+    }
+
+    /// Returns the token of a claim if the claim holds its key.
+    pub(super) fn granted(&self, session: SessionId, claim: ClaimId) -> Option<u64> {
+        let (key, token) = self.sessions.get(&session)?.claims.get(&claim)?;
+        (self.queues.get(key)?.front()?.token == *token).then_some(*token)
+    }
+
+    /// Returns the changes that describe the current holders.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = AnyChange> + Send {
+        self.queues.keys().map(|key| self.describe(key))
+    }
+
+    fn describe(&self, key: &AnyKey) -> AnyChange {
+        let held = self.queues.get(key).and_then(|queue| {
+            let claim = queue.front()?;
+            let session = self.sessions.get(&claim.session)?;
+            let holder = Holder {
+                holder: session.owner,
+                token: claim.token,
+                ttl_ms: session.ttl_ms,
+            };
+            Some(QueueChange::Inserted(
+                AnyKey::new(holder),
+                key.clone(),
+                claim.value.clone(),
+            ))
+        });
+        AnyChange::Queue(held.unwrap_or_else(|| QueueChange::Removed(key.clone())))
+    }
+
+    /// Restores a backup, which only raises the tokens.
+    ///
+    /// Safety: the holders in a backup have long since lost their leases, and the current holders
+    /// do not know of the restore. Replacing the claims would grant a held key a second time, and
+    /// lowering `last_token` would defeat fencing.
+    pub(crate) fn restore_backup(&mut self, backup: &Self) {
+        self.last_token = match mutant!(self, RestoreLowersToken) {
+            true => backup.last_token,
+            false => backup.last_token.max(self.last_token),
+        };
+    }
+
+    pub(super) fn execute(
+        &mut self,
+        operation: LeaseOperation,
+        changes: &mut Noted<AnyChange>,
+    ) -> UpdateReply {
+        match operation {
+            LeaseOperation::Update(update) => self.update(update, changes),
+            LeaseOperation::Expire(sessions) => {
+                for (id, sequence) in sessions {
+                    // Safety: the sender's replica may lag behind a renewal.
+                    let is_unchanged = self
+                        .sessions
+                        .get(&id)
+                        .is_some_and(|it| it.sequence == sequence);
+                    if is_unchanged || mutant!(self, RenewedSessionExpired) {
+                        self.close(id, changes);
+                    }
+                }
+                None
+            }
+        }
+    }
+
+    fn update(
+        &mut self,
+        Update { header, requests }: Update,
+        changes: &mut Noted<AnyChange>,
+    ) -> UpdateReply {
+        let id = header.session;
+        if let Some((owner, ttl_ms)) = header.opens {
+            let session = Session {
+                owner,
+                ttl_ms,
+                sequence: 0,
+                claims: im::OrdMap::new(),
+            };
+            self.sessions.entry(id).or_insert(session);
+        }
+        let session = self.sessions.get_mut(&id)?;
+        // Safety: an update whose outcome was unknown can be applied after a later one. Its requests
+        // have been released by then, and nothing would release them again.
+        if header.sequence <= session.sequence && !mutant!(self, StaleUpdateApplied) {
+            return None;
+        }
+        session.sequence = header.sequence;
+        for claim in header.releases {
+            self.release(id, claim, changes);
+        }
+        self.last_token = self.last_token.max(header.min_token.saturating_sub(1));
+        let mut denied = Vec::new();
+        for request in requests {
+            match request.may_wait || !self.queues.contains_key(&request.key) {
+                true => self.enqueue(id, request, changes),
+                false => denied.push(request.id),
+            }
+        }
+        let is_open = !header.closes && !self.sessions.get(&id)?.claims.is_empty();
+        if !is_open {
+            self.close(id, changes);
+        }
+        Some((is_open, denied))
+    }
+
+    fn enqueue(&mut self, session: SessionId, request: Request, changes: &mut Noted<AnyChange>) {
+        let Request { id, key, value, .. } = request;
+        let Some(owner) = self
+            .sessions
+            .get_mut(&session)
+            .filter(|it| !it.claims.contains_key(&id))
+        else {
+            return;
+        };
+        // Only a writer that sends an absurd minimum can exhaust the tokens.
+        let Some(token) = self.last_token.checked_add(1) else {
+            return;
+        };
+        self.last_token = token;
+        owner.claims.insert(id, (key.clone(), token));
+        let queue = Arc::make_mut(self.queues.entry(key.clone()).or_default());
+        let position = match mutant!(self, WaiterOvertakes) {
+            true => queue.len().min(1),
+            false => queue.len(),
+        };
+        queue.insert(
+            position,
+            Claim {
+                token,
+                session,
+                id,
+                value,
+            },
+        );
+        if position == 0 {
+            changes.push(|| self.describe(&key));
+        }
+    }
+
+    fn release(&mut self, session: SessionId, claim: ClaimId, changes: &mut Noted<AnyChange>) {
+        let claims = self.sessions.get_mut(&session).map(|it| &mut it.claims);
+        let Some((key, token)) = claims.and_then(|claims| claims.remove(&claim)) else {
+            return;
+        };
+        let Some(queue) = self.queues.get_mut(&key).map(Arc::make_mut) else {
+            return;
+        };
+        let was_holder = queue.front().is_some_and(|it| it.token == token);
+        queue.retain(|it| it.token != token);
+        if queue.is_empty() {
+            self.queues.remove(&key);
+        }
+        if was_holder {
+            changes.push(|| self.describe(&key));
+        }
+    }
+
+    fn close(&mut self, id: SessionId, changes: &mut Noted<AnyChange>) {
+        let claims = self.sessions.get(&id).map(|it| it.claims.clone());
+        // The newest claim goes first, so that no waiter of this session briefly holds a key.
+        for claim in claims.unwrap_or_default().keys().rev() {
+            self.release(id, *claim, changes);
+        }
+        self.sessions.remove(&id);
+    }
+}

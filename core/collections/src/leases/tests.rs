@@ -1,0 +1,249 @@
+//! Runs clients against one table, with a deliberate bug for each rule.
+
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
+use smalti_base::{Mutant, MutantTest, assert_noticed};
+
+use super::client::REQUEST_BYTES_MAX;
+use super::*;
+use crate::element::TypeOf;
+use crate::history::Noted;
+use crate::{AnyChange, AnyKey, AnyValue};
+
+const TTL: Duration = Duration::from_secs(12);
+
+struct Cluster {
+    table: LeaseTable,
+    clients: Vec<Client>,
+    now: Moment,
+}
+
+impl Cluster {
+    fn new(mutant: Option<Mutant>) -> Self {
+        let mut table = LeaseTable::new((TypeOf::key::<u32>(1), TypeOf::value::<()>()));
+        table.mutant = mutant;
+        let client = |node: u8| {
+            let settings = Settings {
+                local: PeerId::from_bytes([node; 32]),
+                ttl: TTL,
+                min_token: 0,
+            };
+            let mut client = Client::new(settings, u64::from(node) << 32);
+            client.mutant = mutant;
+            client
+        };
+        Self {
+            table,
+            clients: (0..3).map(client).collect(),
+            now: Moment::default(),
+        }
+    }
+
+    fn advance(&mut self, by: Duration) {
+        self.now = Moment {
+            monotonic: self.now.monotonic + by,
+            wall: self.now.wall + by,
+        };
+    }
+
+    fn request(&mut self, node: usize, id: ClaimId, key: u32, len: usize) {
+        let request = Request {
+            id,
+            may_wait: true,
+            key: AnyKey::new(key),
+            value: AnyValue::new(()),
+        };
+        self.clients[node].acquire(request, len);
+    }
+
+    fn command(&mut self, node: usize) -> Option<LeaseOperation> {
+        self.clients[node].observe(self.now, &self.table);
+        self.clients[node].poll_command(self.now, true)
+    }
+
+    fn apply(&mut self, operation: LeaseOperation) -> UpdateReply {
+        self.table
+            .execute(operation, &mut Noted::new(AnyChange::weight))
+    }
+
+    fn events(&mut self, node: usize) -> Vec<Event> {
+        self.clients[node].observe(self.now, &self.table);
+        std::iter::from_fn(|| self.clients[node].poll_event()).collect()
+    }
+
+    /// Executes the commands of a node, and returns its events.
+    fn run(&mut self, node: usize) -> Vec<Event> {
+        while let Some(operation) = self.command(node) {
+            let reply = self.apply(operation);
+            self.clients[node].completed(self.now, Some(reply));
+        }
+        self.events(node)
+    }
+
+    /// Requests key 0, and returns the token if the key is granted.
+    fn lock(&mut self, node: usize, id: ClaimId) -> Option<u64> {
+        self.request(node, id, 0, 1);
+        token(&self.run(node))
+    }
+}
+
+fn token(events: &[Event]) -> Option<u64> {
+    events.iter().find_map(|event| match event {
+        Event::Granted(_, token) => Some(*token),
+        _ => None,
+    })
+}
+
+fn grants_in_order_and_forgets_free_keys(mut it: Cluster) {
+    let mut last = it.lock(0, 0);
+    assert_eq!((it.lock(1, 1), it.lock(2, 2)), (None, None));
+    for id in 0..9 {
+        let node = id as usize % 3;
+        it.clients[node].release(id);
+        assert_eq!(it.lock(node, id + 3), None);
+        let next = token(&it.run((node + 1) % 3));
+        assert!(next > last);
+        last = next;
+    }
+    for id in 9..12 {
+        it.clients[id as usize % 3].release(id);
+        it.run(id as usize % 3);
+    }
+    assert!(it.table.queues.is_empty() && it.table.sessions.is_empty());
+}
+
+fn expires_only_without_a_renewal(mut it: Cluster) {
+    it.lock(0, 0).unwrap();
+    it.run(1);
+    it.advance(TTL * 5 / 4 - Duration::from_millis(1));
+    assert!(it.command(1).is_none());
+    assert_eq!(it.events(0), [Event::Lost(0)]);
+    it.advance(Duration::from_millis(1));
+    let delayed = it.command(1).unwrap();
+    it.lock(0, 1).unwrap();
+    it.apply(delayed);
+    it.clients[1].completed(it.now, Some(None));
+    assert_eq!(it.lock(1, 0), None);
+    it.advance(TTL * 5 / 4);
+    assert!(token(&it.run(1)).is_some());
+}
+
+fn a_failed_request_never_holds_a_key(mut it: Cluster) {
+    it.lock(0, 0).unwrap();
+    it.request(0, 1, 7, 1);
+    let delayed = it.command(0).unwrap();
+    it.clients[0].completed(it.now, None);
+    it.advance(TTL / 4);
+    assert_eq!(it.run(0), [Event::Failed(1), Event::Released(1)]);
+    it.apply(delayed);
+    assert_eq!(it.table.queues.len(), 1);
+}
+
+fn a_failed_release_is_retried(mut it: Cluster) {
+    it.lock(0, 0).unwrap();
+    it.clients[0].release(0);
+    it.command(0).unwrap();
+    it.clients[0].completed(it.now, None);
+    it.advance(TTL / 2);
+    it.run(0);
+    assert!(it.table.queues.is_empty());
+}
+
+fn a_slow_reply_does_not_extend_a_lease(mut it: Cluster) {
+    it.request(0, 0, 0, 1);
+    let command = it.command(0).unwrap();
+    let reply = it.apply(command);
+    it.advance(TTL);
+    it.clients[0].completed(it.now, Some(reply));
+    assert_eq!(it.events(0), []);
+    assert!(token(&it.run(0)).is_some(), "the next renewal is fast");
+}
+
+fn a_suspend_ends_a_lease(mut it: Cluster) {
+    it.lock(0, 0).unwrap();
+    it.now.wall = it.now.wall + TTL;
+    assert_eq!(it.events(0), [Event::Lost(0)]);
+}
+
+fn closing_reports_the_loss_first(mut it: Cluster) {
+    it.lock(0, 0).unwrap();
+    it.lock(1, 0);
+    it.clients[0].close();
+    assert_eq!(it.events(0), [Event::Lost(0)]);
+    it.run(0);
+    assert!(it.clients[0].is_finished() && token(&it.run(1)).is_some());
+}
+
+fn a_restore_keeps_holders_and_tokens(mut it: Cluster) {
+    let backup = it.table.clone();
+    it.advance(TTL);
+    let first = it.lock(0, 0);
+    it.table.restore_backup(&backup);
+    it.now.wall = Moment::default().wall;
+    assert_eq!(it.lock(1, 0), None);
+    it.clients[0].release(0);
+    it.run(0);
+    assert!(token(&it.run(1)) > first);
+}
+
+fn commands_are_bounded(mut it: Cluster) {
+    for key in 0..8 {
+        it.request(0, key.into(), key, REQUEST_BYTES_MAX / 2);
+    }
+    let first = it.command(0).unwrap();
+    let reply = it.apply(first);
+    assert_eq!(it.table.queues.len(), 2);
+    it.clients[0].completed(it.now, Some(reply));
+    assert_eq!(it.run(0).len(), 8);
+}
+
+const RULES: [MutantTest<Cluster>; 9] = [
+    (
+        Mutant::WaiterOvertakes,
+        grants_in_order_and_forgets_free_keys,
+    ),
+    (
+        Mutant::RenewedSessionExpired,
+        expires_only_without_a_renewal,
+    ),
+    (
+        Mutant::StaleUpdateApplied,
+        a_failed_request_never_holds_a_key,
+    ),
+    (Mutant::FailedReleaseForgotten, a_failed_release_is_retried),
+    (
+        Mutant::LeaseTimedFromReply,
+        a_slow_reply_does_not_extend_a_lease,
+    ),
+    (Mutant::SuspendIgnored, a_suspend_ends_a_lease),
+    (Mutant::ReleasedWhileHeld, closing_reports_the_loss_first),
+    (
+        Mutant::RestoreLowersToken,
+        a_restore_keeps_holders_and_tokens,
+    ),
+    (Mutant::LeaseCommandUnbounded, commands_are_bounded),
+];
+
+#[test]
+fn all_rules_hold() {
+    for (_, test) in RULES {
+        test(Cluster::new(None));
+    }
+}
+
+#[test]
+fn deliberate_bugs_are_noticed() {
+    assert_noticed(&RULES, |mutant| Cluster::new(Some(mutant)));
+}
+
+#[test]
+fn a_waiter_queues_again_after_its_session_has_expired() {
+    let mut it = Cluster::new(None);
+    it.lock(0, 0).unwrap();
+    it.lock(1, 0);
+    it.run(2);
+    it.advance(TTL * 2);
+    it.run(2);
+    assert!(it.table.sessions.is_empty());
+    assert!(token(&it.run(1)).is_some());
+}

@@ -1,0 +1,357 @@
+//! The state machine of one call, from its first attempt until a handler answers.
+
+use std::collections::BTreeSet;
+
+use smalti_base::backoff::Backoff;
+use smalti_base::id::{Digest, Incarnation, PeerId};
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::pool::{Candidates, Pool, rendezvous};
+use super::{CallRefusal, Key, Repeats};
+
+/// The pause before handlers that have refused a call or a job are tried again.
+pub(super) const PAUSE: Backoff =
+    Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1));
+
+/// The reason why a call or a job has ended without an answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// No handler was reachable.
+    Unavailable,
+    /// All handlers have refused the call.
+    Rejected(CallRefusal),
+    /// All handlers were full.
+    Busy,
+    /// The deadline passed while a handler had the call.
+    TimedOut,
+    /// The handler was lost, and may have run the function.
+    Unknown,
+    /// The handler has cancelled the call, because the caller's ticket has expired.
+    CallerTicketExpired,
+    /// The caller has cancelled the call, because the handler's ticket has expired.
+    HandlerTicketExpired,
+    /// The local node is shutting down.
+    ShuttingDown,
+    /// The dispatcher was dropped.
+    Cancelled,
+}
+
+/// The parameters of one attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Attempt {
+    /// The handler.
+    pub peer: PeerId,
+    /// The number of earlier attempts that a handler may have started.
+    pub number: u32,
+    /// Whether the call may queue at the handler.
+    pub may_wait: bool,
+    /// The first attempt at this handler, if a call with an idempotency key is repeated.
+    pub first: Option<(Incarnation, Instant)>,
+    /// The time by which the connection must be established.
+    pub connect_by: Instant,
+    /// The deadline of the call.
+    pub deadline: Instant,
+    /// When a suspicion of the handler ends the attempt.
+    pub redirect: Redirect,
+}
+
+impl Attempt {
+    /// Returns the description of the first attempt for the handler.
+    #[must_use]
+    pub fn repeats(&self, now: Instant) -> Option<Repeats> {
+        self.first.map(|(run, at)| Repeats {
+            run,
+            ago: now.since(at),
+        })
+    }
+
+    /// Returns whether the attempt should end because its handler is suspected and another is not.
+    #[must_use]
+    pub fn should_move(&self, is_sent: bool, candidates: &Candidates<'_>) -> bool {
+        let is_healthy = |peer| !candidates.suspects.contains(peer);
+        self.redirect.applies(is_sent)
+            && !is_healthy(&self.peer)
+            && candidates.handlers.iter().any(is_healthy)
+    }
+}
+
+/// The phases in which an attempt may move away from a suspected handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Redirect {
+    /// The call must stay with its handler.
+    Never,
+    /// Only until the request has been sent.
+    BeforeSending,
+    /// Also while the function may be running.
+    Always,
+}
+
+impl Redirect {
+    /// Returns whether an attempt may move in the given phase.
+    #[must_use]
+    pub const fn applies(self, is_sent: bool) -> bool {
+        matches!(
+            (self, is_sent),
+            (Self::Always, _) | (Self::BeforeSending, false)
+        )
+    }
+
+    /// Safety: a suspected handler may be alive, so only idempotent work may leave it once sent.
+    pub(super) fn of(may_run_again: bool, pool: &Pool) -> Self {
+        match may_run_again || mutant!(pool, SuspicionCancelsCall) {
+            true => Self::Always,
+            false => Self::BeforeSending,
+        }
+    }
+}
+
+/// The end of an attempt without an answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Setback {
+    /// The request was not sent, because the handler is unreachable or suspected.
+    Unreachable,
+    /// The request was not sent, because the handler's ticket has expired.
+    Unauthorized,
+    /// The handler has not started the function.
+    Refused(CallRefusal),
+    /// The request was sent, and was cancelled because the handler is suspected.
+    Suspected,
+    /// The request was sent to this run of the handler's node at this time, and the stream failed.
+    Lost((Incarnation, Instant), Failure),
+    /// The deadline has passed while the handler had the request.
+    TimedOut,
+}
+
+/// The next action for a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Make an attempt. Report its end to [`Pool::end`], and a setback to [`Router::report`].
+    Send(Attempt),
+    /// Wait for this long, or until a new handler appears.
+    Wait(Duration),
+    /// Return this error.
+    Fail(Failure),
+}
+
+/// The settings of a call.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// The deadline, which covers all attempts.
+    pub deadline: Instant,
+    /// Whether the function may run more than once.
+    pub is_idempotent: bool,
+    /// The idempotency key.
+    pub key: Option<Key>,
+    /// The digest of the routing key.
+    pub route: Option<Digest>,
+}
+
+/// Decides where a call is sent next, and when it fails.
+#[derive(Debug)]
+pub struct Router {
+    options: Options,
+    /// The first attempt of a call with a key that may have started. The call stays at its handler.
+    first: Option<(PeerId, (Incarnation, Instant))>,
+    /// Whether this call chose the handler of its key, so that no earlier call has used the key.
+    has_pinned: bool,
+    attempts: u32,
+    /// The handlers that have failed, were full, or had a full queue since the last pause.
+    excluded: BTreeSet<PeerId>,
+    full: BTreeSet<PeerId>,
+    overflowing: BTreeSet<PeerId>,
+    /// Whether a setback since the last pause may be temporary.
+    may_succeed: bool,
+    must_pause: bool,
+    pauses: u32,
+    /// The error if no handler accepts the call in time.
+    reason: Failure,
+    /// The error of the last attempt that may have run the function.
+    loss: Option<Failure>,
+    is_over: bool,
+}
+
+impl Router {
+    /// Creates the state machine of a new call.
+    pub fn new(options: Options, pool: &mut Pool) -> Self {
+        pool.earn_retry();
+        Self {
+            options,
+            first: None,
+            has_pinned: false,
+            attempts: 0,
+            excluded: BTreeSet::new(),
+            full: BTreeSet::new(),
+            overflowing: BTreeSet::new(),
+            may_succeed: false,
+            must_pause: false,
+            pauses: 0,
+            reason: Failure::Unavailable,
+            loss: None,
+            is_over: false,
+        }
+    }
+
+    /// Ends the call with `reason`, unless an attempt may have run the function.
+    pub fn abort(&mut self, reason: Failure) {
+        (self.reason, self.is_over) = (reason, true);
+    }
+
+    /// Returns the next action.
+    pub fn next(&mut self, now: Instant, pool: &mut Pool, candidates: &Candidates<'_>) -> Step {
+        let Options {
+            deadline,
+            is_idempotent,
+            key,
+            ..
+        } = self.options;
+        if self.is_over || now >= deadline {
+            return self.fail();
+        }
+        let target = match (std::mem::take(&mut self.must_pause), self.first) {
+            (true, _) => None,
+            (false, Some((peer, _))) => Some((peer, true)),
+            (false, None) => self.select(now, pool, candidates),
+        };
+        let Some((peer, may_wait)) = target else {
+            let may_succeed = std::mem::take(&mut self.may_succeed) || candidates.is_validating;
+            if matches!(self.reason, Failure::Rejected(_)) && !may_succeed && self.first.is_none() {
+                return self.fail();
+            }
+            self.excluded.clear();
+            self.full.clear();
+            self.overflowing.clear();
+            self.pauses += 1;
+            return Step::Wait(PAUSE.nth(self.pauses - 1).min(deadline.since(now)));
+        };
+        let redirect = match key {
+            None => Redirect::of(is_idempotent, pool),
+            Some(_) if self.first.is_none() && self.has_pinned => Redirect::BeforeSending,
+            Some(_) => Redirect::Never,
+        };
+        // An unreachable handler must not use up the time that another handler requires.
+        let has_others =
+            redirect != Redirect::Never && candidates.handlers.len() > self.excluded.len() + 1;
+        pool.begin(now, peer, candidates);
+        Step::Send(Attempt {
+            peer,
+            number: self.attempts,
+            may_wait,
+            first: self.first.map(|(_, first)| first),
+            connect_by: if has_others {
+                now + deadline.since(now) / 2
+            } else {
+                deadline
+            },
+            deadline,
+            redirect,
+        })
+    }
+
+    fn fail(&mut self) -> Step {
+        Step::Fail(self.loss.take().unwrap_or_else(|| self.reason.clone()))
+    }
+
+    /// Returns a handler, and whether the call may queue there.
+    fn select(
+        &mut self,
+        now: Instant,
+        pool: &mut Pool,
+        candidates: &Candidates<'_>,
+    ) -> Option<(PeerId, bool)> {
+        let mut peers = pool.healthiest(now, candidates, &self.excluded);
+        let Options { key, route, .. } = self.options;
+        let route = route
+            .as_ref()
+            .map(|it| &it.as_bytes()[..])
+            .or(key.as_ref().map(|it| &it[..]));
+        if let Some(route) = route {
+            // Safety: only the handler of an earlier call with this key knows the outcome. Hashing
+            // alone would move the key if a handler joins, or is ejected or suspected.
+            let pinned = key.and_then(|key| pool.pinned(&key)).filter(|peer| {
+                candidates.handlers.contains(peer)
+                    && !self.excluded.contains(peer)
+                    && !mutant!(pool, KeyNotPinned)
+            });
+            let peer = pinned.or_else(|| rendezvous(route, &peers))?;
+            if let Some(key) = key {
+                self.has_pinned |= pinned.is_none();
+                pool.pin(key, peer);
+            }
+            return (!self.overflowing.contains(&peer)).then_some((peer, true));
+        }
+        // Liveness: a call that queues at a full handler could time out while another is idle.
+        if peers.len() > 1 && !mutant!(pool, QueuedBesideIdleHandler) {
+            let may_be_free =
+                |peer: &&PeerId| !self.full.contains(peer) && !pool.is_full(now, peer);
+            let free: Vec<PeerId> = peers.iter().filter(may_be_free).copied().collect();
+            if let Some(peer) = pool.choose(now, &free, candidates) {
+                return Some((peer, false));
+            }
+        }
+        peers.retain(|peer| !self.overflowing.contains(peer));
+        Some((pool.choose(now, &peers, candidates)?, true))
+    }
+
+    /// Handles the end of `attempt` without an answer.
+    pub fn report(&mut self, now: Instant, pool: &mut Pool, attempt: &Attempt, setback: Setback) {
+        let (peer, is_repeated) = (attempt.peer, self.first.is_some());
+        match setback {
+            Setback::TimedOut => self.end_with(Failure::TimedOut),
+            Setback::Unauthorized if is_repeated => self.end_with(Failure::HandlerTicketExpired),
+            // The handler is no longer a candidate.
+            Setback::Unauthorized => {}
+            Setback::Unreachable | Setback::Refused(CallRefusal::Busy) if is_repeated => {
+                self.must_pause = true;
+            }
+            // The handler cannot tell what became of the first attempt.
+            Setback::Refused(_) if is_repeated => self.end_with(Failure::Unknown),
+            Setback::Unreachable => self.exclude(peer),
+            Setback::Refused(CallRefusal::Busy) => {
+                pool.mark_full(now, peer);
+                self.full.insert(peer);
+                self.overflowing.extend(attempt.may_wait.then_some(peer));
+                (self.reason, self.may_succeed) = (Failure::Busy, true);
+            }
+            Setback::Refused(CallRefusal::KeyReused) => {
+                self.abort(Failure::Rejected(CallRefusal::KeyReused));
+            }
+            Setback::Refused(refusal) => {
+                // Another handler may have other types, or accept other tickets.
+                self.excluded.insert(peer);
+                if refusal != CallRefusal::UnknownFunction && self.reason == Failure::Unavailable {
+                    self.reason = Failure::Rejected(refusal);
+                }
+            }
+            // The retry budget does not apply, because all calls must leave a crashed handler.
+            Setback::Suspected => {
+                (self.attempts, self.loss) = (self.attempts + 1, Some(Failure::Unknown));
+                self.exclude(peer);
+            }
+            Setback::Lost(first, failure) => {
+                (self.attempts, self.loss) = (self.attempts + 1, Some(failure));
+                // Safety: a function that is not idempotent must not run twice. Only the same
+                // handler can recognize the call, and only by its key.
+                let may_run_again =
+                    self.options.is_idempotent || mutant!(pool, LostCallTriedElsewhere);
+                if self.options.key.is_some() {
+                    self.first.get_or_insert((peer, first));
+                    self.must_pause = true;
+                } else if may_run_again && pool.spend_retry() {
+                    self.exclude(peer);
+                } else {
+                    self.is_over = true;
+                }
+            }
+        }
+    }
+
+    fn exclude(&mut self, peer: PeerId) {
+        self.excluded.insert(peer);
+        self.may_succeed = true;
+    }
+
+    fn end_with(&mut self, loss: Failure) {
+        (self.loss, self.is_over) = (Some(loss), true);
+    }
+}

@@ -1,0 +1,320 @@
+//! The load and health of the handlers of one function, as all callers on a node observe them.
+//!
+//! A call goes to the better of two random handlers, by latency and number of running calls
+//! (Mitzenmacher, *The Power of Two Choices in Randomized Load Balancing*, 2001). A handler that
+//! fails fast would win every comparison, so outliers are ejected, as in Envoy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::RngExt;
+use rand_chacha::ChaCha8Rng;
+#[cfg(feature = "testing")]
+use smalti_base::Mutant;
+use smalti_base::backoff::Backoff;
+use smalti_base::id::{Digest, PeerId};
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::Key;
+
+/// The half-life of a latency estimate, which lets a slow handler be tried again.
+const HALF_LIFE: Duration = Duration::from_secs(5);
+/// The latency estimate of a handler whose round-trip time is unknown.
+const LATENCY_UNKNOWN: Duration = Duration::from_millis(1);
+/// The lowest latency estimate, so that running calls always add to the cost.
+const LATENCY_MIN: Duration = Duration::from_micros(20);
+/// The minimum number of consecutive failures for an ejection.
+const FAILURES_MIN: u32 = 5;
+/// The number of recent results that make up a handler's failure rate.
+const RESULTS_MAX: u64 = 64;
+const EJECTION: Backoff = Backoff::exponential(Duration::from_secs(1), Duration::from_secs(30));
+/// The time for which a handler counts as full after it has refused a call. This limits the number
+/// of refusals during an overload.
+const FULL_FOR: Duration = Duration::from_millis(10);
+/// The interval between two attempts to reach a suspected handler.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The time after which an unused handler or pool is forgotten.
+const RETENTION: Duration = Duration::from_secs(300);
+/// The maximum number of idempotency keys whose handler is remembered.
+const PINS_MAX: usize = 16_384;
+/// The retry budget allows a burst of 10 retries, and then one per 5 calls (gRFC A6).
+const RETRY_COST: u32 = 5;
+const RETRY_BUDGET: u32 = 10 * RETRY_COST;
+
+/// The handlers that one caller may use at this moment.
+pub struct Candidates<'a> {
+    /// The handlers that satisfy the caller's predicates and ticket requirements, in ascending order.
+    pub handlers: &'a [PeerId],
+    /// The peers that the failure detector suspects.
+    pub suspects: &'a BTreeSet<PeerId>,
+    /// Whether the ticket of another handler is still being validated.
+    pub is_validating: bool,
+    /// Returns the round-trip time to a peer, if it is known.
+    pub rtt: &'a dyn Fn(&PeerId) -> Option<Duration>,
+}
+
+impl std::fmt::Debug for Candidates<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.handlers).finish()
+    }
+}
+
+/// The result of an attempt, as far as it concerns the health of the handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// The handler has replied.
+    Succeeded,
+    /// The handler has returned an error, panicked or timed out.
+    Failed,
+    /// The connection could not be established, or was lost.
+    Unreachable,
+    /// The attempt was refused or cancelled.
+    Unknown,
+}
+
+#[derive(Debug, Default)]
+struct Handler {
+    /// The estimated latency at the time `measured_at`.
+    latency: Duration,
+    measured_at: Instant,
+    used_at: Instant,
+    running: u32,
+    /// The number of recent results, and of the failures among them.
+    results: u64,
+    failures: u64,
+    consecutive_failures: u32,
+    /// The number of ejections since the last success.
+    ejections: u32,
+    ejected_until: Instant,
+    full_until: Instant,
+    recheck_at: Instant,
+}
+
+impl Handler {
+    fn latency(&self, now: Instant) -> Duration {
+        let halvings = now.since(self.measured_at).as_nanos() / HALF_LIFE.as_nanos();
+        (self.latency / (1 << halvings.min(31))).max(LATENCY_MIN)
+    }
+
+    /// Raises the estimate immediately, and lowers it slowly. A fast failure does not lower it.
+    fn measure(&mut self, now: Instant, latency: Duration, has_succeeded: bool) {
+        let estimate = self.latency(now);
+        if latency > estimate {
+            (self.latency, self.measured_at) = (latency, now);
+        } else if has_succeeded {
+            (self.latency, self.measured_at) = ((estimate * 7 + latency) / 8, now);
+        }
+    }
+
+    fn count(&mut self, has_failed: bool) {
+        if self.results == RESULTS_MAX {
+            (self.results, self.failures) = (self.results / 2, self.failures / 2);
+        }
+        self.results += 1;
+        self.failures += u64::from(has_failed);
+        match has_failed {
+            true => self.consecutive_failures = self.consecutive_failures.saturating_add(1),
+            false => (self.consecutive_failures, self.ejections) = (0, 0),
+        }
+    }
+}
+
+/// The state that all callers and dispatchers of one function on a node share.
+#[derive(Debug)]
+pub struct Pool {
+    handlers: BTreeMap<PeerId, Handler>,
+    /// The handler of each recent idempotency key, in two generations of which the first is newer.
+    pins: [BTreeMap<Key, PeerId>; 2],
+    retry_budget: u32,
+    pruned_at: Instant,
+    rng: ChaCha8Rng,
+    #[cfg(feature = "testing")]
+    pub(super) mutant: Option<Mutant>,
+}
+
+impl Pool {
+    /// Creates a pool without any observations.
+    #[must_use]
+    pub fn new(rng: ChaCha8Rng) -> Self {
+        Self {
+            handlers: BTreeMap::new(),
+            pins: Default::default(),
+            retry_budget: RETRY_BUDGET,
+            pruned_at: Instant::ZERO,
+            rng,
+            #[cfg(feature = "testing")]
+            mutant: None,
+        }
+    }
+
+    /// Returns whether the pool has been unused for so long that it can be dropped.
+    #[must_use]
+    pub fn is_stale(&self, now: Instant) -> bool {
+        self.handlers
+            .values()
+            .all(|it| now.since(it.used_at) >= RETENTION)
+    }
+
+    /// Records the end of an attempt that a state machine has started.
+    pub fn end(&mut self, now: Instant, peer: PeerId, latency: Duration, health: Health) {
+        let Some(handler) = self.handlers.get_mut(&peer) else {
+            return;
+        };
+        handler.running = handler.running.saturating_sub(1);
+        handler.measure(now, latency, health == Health::Succeeded);
+        if matches!(health, Health::Succeeded | Health::Failed) {
+            handler.count(health == Health::Failed);
+        }
+        let is_ejected = handler.ejected_until > now;
+        let must_eject =
+            health == Health::Unreachable || (health == Health::Failed && self.is_outlier(&peer));
+        if must_eject && !is_ejected && !mutant!(self, OutlierNotEjected) {
+            let handler = self.handlers.entry(peer).or_default();
+            handler.ejected_until = now + EJECTION.nth(handler.ejections);
+            handler.ejections = handler.ejections.saturating_add(1);
+        }
+    }
+
+    /// Returns whether the run of failures of `peer` has a probability below 1 in 8,192 at the
+    /// failure rate of the other handlers. Errors that all handlers return thus eject none of them.
+    fn is_outlier(&self, peer: &PeerId) -> bool {
+        let run = self
+            .handlers
+            .get(peer)
+            .map_or(0, |it| it.consecutive_failures);
+        let others = || {
+            self.handlers
+                .iter()
+                .filter(|(id, _)| *id != peer)
+                .map(|(_, it)| it)
+        };
+        let failures: u64 = others().map(|it| it.failures).sum();
+        let results = others().map(|it| it.results).sum::<u64>().max(1);
+        let probability = (0..run.min(256)).fold(1_u64 << 32, |it, _| it * failures / results);
+        run >= FAILURES_MIN && (probability < 1 << 19 || mutant!(self, SharedFailureEjects))
+    }
+
+    /// Returns the suspected handlers that should be dialled, to find out if they have recovered.
+    pub fn take_rechecks(&mut self, now: Instant, candidates: &Candidates<'_>) -> Vec<PeerId> {
+        let suspected = candidates
+            .handlers
+            .iter()
+            .filter(|it| candidates.suspects.contains(it));
+        let is_due = |peer: &&PeerId| {
+            let handler = self.handlers.entry(**peer).or_default();
+            let is_due = handler.recheck_at <= now;
+            if is_due {
+                (handler.recheck_at, handler.used_at) = (now + RECHECK_INTERVAL, now);
+            }
+            is_due
+        };
+        suspected.filter(is_due).copied().collect()
+    }
+
+    /// Returns the healthiest handlers that are not `excluded`. Ejected handlers are used only if
+    /// there are no others, and suspected ones only as the last resort.
+    pub(super) fn healthiest(
+        &self,
+        now: Instant,
+        candidates: &Candidates<'_>,
+        excluded: &BTreeSet<PeerId>,
+    ) -> Vec<PeerId> {
+        let rank = |peer: &PeerId| {
+            let is_ejected = self
+                .handlers
+                .get(peer)
+                .is_some_and(|it| it.ejected_until > now);
+            (candidates.suspects.contains(peer), is_ejected)
+        };
+        let all = candidates
+            .handlers
+            .iter()
+            .filter(|it| !excluded.contains(it));
+        let best = all.clone().map(rank).min();
+        all.filter(|it| Some(rank(it)) == best).copied().collect()
+    }
+
+    /// Returns the next time at which an ejection ends.
+    pub(super) fn next_return(&self, now: Instant) -> Option<Instant> {
+        self.handlers
+            .values()
+            .map(|it| it.ejected_until)
+            .filter(|at| *at > now)
+            .min()
+    }
+
+    /// Returns the cheaper of two random `peers`.
+    pub(super) fn choose(
+        &mut self,
+        now: Instant,
+        peers: &[PeerId],
+        candidates: &Candidates<'_>,
+    ) -> Option<PeerId> {
+        if peers.len() < 2 {
+            return peers.first().copied();
+        }
+        let first = self.rng.random_range(0..peers.len());
+        let second = (first + self.rng.random_range(1..peers.len())) % peers.len();
+        let cost = |peer: &PeerId| match self.handlers.get(peer) {
+            Some(handler) => handler.latency(now) * (handler.running + 1),
+            None => (candidates.rtt)(peer).unwrap_or(LATENCY_UNKNOWN),
+        };
+        [peers[first], peers[second]].into_iter().min_by_key(cost)
+    }
+
+    /// Records the start of an attempt.
+    pub(super) fn begin(&mut self, now: Instant, peer: PeerId, candidates: &Candidates<'_>) {
+        if now.since(self.pruned_at) >= RETENTION {
+            self.pruned_at = now;
+            self.handlers
+                .retain(|_, it| it.running > 0 || now.since(it.used_at) < RETENTION);
+        }
+        let handler = self.handlers.entry(peer).or_insert_with(|| Handler {
+            latency: (candidates.rtt)(&peer).unwrap_or(LATENCY_UNKNOWN),
+            measured_at: now,
+            ..Handler::default()
+        });
+        handler.running += 1;
+        handler.used_at = now;
+    }
+
+    pub(super) fn mark_full(&mut self, now: Instant, peer: PeerId) {
+        self.handlers.entry(peer).or_default().full_until = now + FULL_FOR;
+    }
+
+    pub(super) fn is_full(&self, now: Instant, peer: &PeerId) -> bool {
+        self.handlers
+            .get(peer)
+            .is_some_and(|it| it.full_until > now)
+    }
+
+    pub(super) fn pinned(&self, key: &Key) -> Option<PeerId> {
+        self.pins.iter().find_map(|pins| pins.get(key)).copied()
+    }
+
+    pub(super) fn pin(&mut self, key: Key, peer: PeerId) {
+        if self.pins[0].len() >= PINS_MAX / 2 {
+            self.pins[1] = std::mem::take(&mut self.pins[0]);
+        }
+        self.pins[0].insert(key, peer);
+    }
+
+    /// Credits one call to the retry budget.
+    pub(super) fn earn_retry(&mut self) {
+        self.retry_budget = (self.retry_budget + 1).min(RETRY_BUDGET);
+    }
+
+    /// Returns whether a retry is allowed. If handlers fail from overload, retries add to it.
+    pub(super) fn spend_retry(&mut self) -> bool {
+        let left = self.retry_budget.checked_sub(RETRY_COST);
+        self.retry_budget = left.unwrap_or(self.retry_budget);
+        left.is_some()
+    }
+}
+
+/// Returns the peer with the highest hash for `route`. Adding or removing a peer moves only the
+/// routes of that peer (Thaler and Ravishankar, *A Name-Based Mapping Scheme for Rendezvous*, 1996).
+pub(super) fn rendezvous(route: &[u8], peers: &[PeerId]) -> Option<PeerId> {
+    let weight = |peer: &PeerId| Digest::of("rendezvous of a call 1", &[route, peer.as_bytes()]);
+    peers.iter().copied().max_by_key(weight)
+}

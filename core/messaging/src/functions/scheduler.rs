@@ -1,0 +1,337 @@
+//! The state machine of a dispatcher, which assigns jobs to workers with a free slot.
+//!
+//! A job never queues at a worker. If all workers are full, the scheduler *reserves* the next free
+//! slot of each, and selects the job only when a reservation is granted (the late binding of
+//! Ousterhout et al., *Sparrow*, 2013). A worker grants reservations in FIFO order, so several
+//! dispatchers share it fairly.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::CallRefusal;
+use super::call::{Attempt, Failure, PAUSE, Redirect, Setback};
+use super::pool::{Candidates, Pool};
+
+/// Identifies a job. Older jobs have lower identifiers and start first.
+pub type JobId = u64;
+
+/// The settings of a dispatcher.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// Whether a job may run more than once.
+    pub is_idempotent: bool,
+    /// The time from the submission of a job to its deadline.
+    pub timeout: Duration,
+    /// The maximum number of attempts that a worker may have started.
+    pub max_attempts: u32,
+}
+
+/// An action for the driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Request the next free slot of a worker.
+    Reserve(PeerId),
+    /// Return a granted reservation.
+    Release(PeerId),
+    /// Send a job, on the worker's granted reservation if there is one.
+    Start(JobId, Attempt),
+    /// Pass a job to the failure callback.
+    Fail(JobId, Failure),
+}
+
+#[derive(Debug)]
+struct Job {
+    deadline: Instant,
+    attempts: u32,
+    /// The number of workers that could not decode the job.
+    rejections: u32,
+    /// The error of the last attempt that may have run the job.
+    loss: Option<Failure>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reservation {
+    None,
+    Requested,
+    Granted,
+}
+
+#[derive(Debug)]
+struct Worker {
+    /// The estimated number of free slots, which is unlimited until the worker first refuses a job.
+    credit: u32,
+    reservation: Reservation,
+    /// The number of consecutive setbacks.
+    setbacks: u32,
+    paused_until: Instant,
+}
+
+impl Default for Worker {
+    fn default() -> Self {
+        Self {
+            credit: u32::MAX,
+            reservation: Reservation::None,
+            setbacks: 0,
+            paused_until: Instant::ZERO,
+        }
+    }
+}
+
+impl Worker {
+    /// Stops sending jobs until the worker has granted a reservation, and delays that reservation.
+    fn back_off(&mut self, now: Instant) {
+        self.credit = 0;
+        if self.paused_until <= now {
+            self.paused_until = now + PAUSE.nth(self.setbacks);
+            self.setbacks = self.setbacks.saturating_add(1);
+        }
+    }
+}
+
+/// Decides when each job starts on which worker, and when it fails. See the [module](self).
+#[derive(Debug)]
+pub struct Scheduler {
+    settings: Settings,
+    next_job: JobId,
+    pending: BTreeMap<JobId, Job>,
+    /// The jobs that a worker could not decode, with the time of their next attempt.
+    delayed: BTreeMap<(Instant, JobId), Job>,
+    /// The running jobs, each with its worker and whether it has used a reservation.
+    running: BTreeMap<JobId, (Job, PeerId, bool)>,
+    workers: BTreeMap<PeerId, Worker>,
+    /// The error of a job that times out before it has started.
+    reason: Failure,
+    is_cancelled: bool,
+    actions: Vec<Action>,
+}
+
+impl Scheduler {
+    /// Creates a scheduler without jobs.
+    #[must_use]
+    pub const fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            next_job: 0,
+            pending: BTreeMap::new(),
+            delayed: BTreeMap::new(),
+            running: BTreeMap::new(),
+            workers: BTreeMap::new(),
+            reason: Failure::Unavailable,
+            is_cancelled: false,
+            actions: Vec::new(),
+        }
+    }
+
+    /// Returns whether no job is waiting or running.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.delayed.is_empty() && self.running.is_empty()
+    }
+
+    /// Adds a job.
+    pub fn submit(&mut self, now: Instant) -> JobId {
+        let job = Job {
+            deadline: now + self.settings.timeout,
+            attempts: 0,
+            rejections: 0,
+            loss: None,
+        };
+        self.next_job += 1;
+        self.pending.insert(self.next_job, job);
+        self.next_job
+    }
+
+    /// Fails all waiting jobs with `reason`. Running jobs continue, but are not retried.
+    pub fn cancel(&mut self, reason: Failure) {
+        if !std::mem::replace(&mut self.is_cancelled, true) {
+            self.reason = reason;
+        }
+    }
+
+    /// Handles the result of a reservation: the number of further free slots, or a setback.
+    pub fn reserved(&mut self, now: Instant, peer: PeerId, result: Result<u32, Setback>) {
+        let worker = self.workers.entry(peer).or_default();
+        match result {
+            Ok(spare) => (worker.reservation, worker.credit) = (Reservation::Granted, spare),
+            Err(setback) => {
+                worker.reservation = Reservation::None;
+                worker.back_off(now);
+                self.record_reason(&setback);
+            }
+        }
+    }
+
+    /// Handles a job that its worker has answered.
+    pub fn finished(&mut self, id: JobId) {
+        if let Some((_, peer, _)) = self.running.remove(&id) {
+            let worker = self.workers.entry(peer).or_default();
+            worker.setbacks = 0;
+            // Otherwise the freed slot goes to a reservation, which reports any spare slots.
+            if worker.reservation == Reservation::None {
+                worker.credit = worker.credit.saturating_add(1);
+            }
+        }
+    }
+
+    /// Handles an attempt that has ended without an answer.
+    pub fn report(&mut self, now: Instant, pool: &Pool, id: JobId, setback: Setback) {
+        let Some((mut job, peer, was_reserved)) = self.running.remove(&id) else {
+            return;
+        };
+        self.record_reason(&setback);
+        let worker = self.workers.entry(peer).or_default();
+        match &setback {
+            Setback::Refused(CallRefusal::Busy) if !was_reserved => worker.credit = 0,
+            Setback::Refused(CallRefusal::IncompatibleSchema(_)) | Setback::TimedOut => {}
+            _ => worker.back_off(now),
+        }
+        let loss = match setback {
+            // The job waits aside, so that it cannot block the jobs behind it.
+            Setback::Refused(CallRefusal::IncompatibleSchema(_)) => {
+                let at = now + PAUSE.nth(job.rejections);
+                job.rejections = job.rejections.saturating_add(1);
+                self.delayed.insert((at.min(job.deadline), id), job);
+                return;
+            }
+            Setback::Unreachable | Setback::Unauthorized | Setback::Refused(_) => None,
+            Setback::TimedOut => return self.actions.push(Action::Fail(id, Failure::TimedOut)),
+            Setback::Suspected => Some(Failure::Unknown),
+            Setback::Lost(_, failure) => Some(failure),
+        };
+        if let Some(loss) = loss {
+            job.attempts += 1;
+            if !self.may_retry(pool, job.attempts) {
+                return self.actions.push(Action::Fail(id, loss));
+            }
+            job.loss = Some(loss);
+        }
+        self.pending.insert(id, job);
+    }
+
+    /// Returns whether a job may run again after `attempts` attempts that may have started.
+    fn may_retry(&self, pool: &Pool, attempts: u32) -> bool {
+        // Safety: a job that is not idempotent must not run twice.
+        let is_safe = self.settings.is_idempotent || mutant!(pool, LostJobRetried);
+        // Liveness: a job that crashes its worker would otherwise crash all workers forever.
+        is_safe && (attempts < self.settings.max_attempts || mutant!(pool, JobRetriedWithoutLimit))
+    }
+
+    fn record_reason(&mut self, setback: &Setback) {
+        if !self.is_cancelled {
+            self.reason = match setback {
+                Setback::Refused(CallRefusal::Busy) => Failure::Busy,
+                Setback::Refused(refusal) if *refusal != CallRefusal::UnknownFunction => {
+                    Failure::Rejected(refusal.clone())
+                }
+                _ => Failure::Unavailable,
+            };
+        }
+    }
+
+    /// Returns the actions that are due. Call this after every input, and whenever the candidates
+    /// change or the [timeout](Self::poll_timeout) passes.
+    pub fn schedule(
+        &mut self,
+        now: Instant,
+        pool: &mut Pool,
+        candidates: &Candidates<'_>,
+    ) -> Vec<Action> {
+        let is_cancelled = self.is_cancelled && !mutant!(pool, CancelledJobStarted);
+        while let Some(next) = self
+            .delayed
+            .first_entry()
+            .filter(|it| it.key().0 <= now || is_cancelled)
+        {
+            let ((_, id), job) = next.remove_entry();
+            self.pending.insert(id, job);
+        }
+        while let Some(next) = self
+            .pending
+            .first_entry()
+            .filter(|it| it.get().deadline <= now || is_cancelled)
+        {
+            let (id, job) = next.remove_entry();
+            self.actions.push(Action::Fail(
+                id,
+                job.loss.unwrap_or_else(|| self.reason.clone()),
+            ));
+        }
+        if !self.pending.is_empty() {
+            self.assign(now, pool, candidates);
+        }
+        self.workers.retain(|peer, worker| {
+            if worker.reservation == Reservation::Granted {
+                (worker.reservation, worker.credit) =
+                    (Reservation::None, worker.credit.saturating_add(1));
+                self.actions.push(Action::Release(*peer));
+            }
+            worker.reservation == Reservation::Requested
+                || candidates.handlers.binary_search(peer).is_ok()
+        });
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Starts jobs until no worker has a free slot, and then reserves a slot at each worker.
+    fn assign(&mut self, now: Instant, pool: &mut Pool, candidates: &Candidates<'_>) {
+        let mut peers = pool.healthiest(now, candidates, &BTreeSet::new());
+        peers.retain(|peer| self.workers.entry(*peer).or_default().paused_until <= now);
+        while let Some((_, job)) = self.pending.first_key_value() {
+            let is_granted =
+                |peer: &&PeerId| self.workers[peer].reservation == Reservation::Granted;
+            let granted = peers.iter().find(is_granted).copied();
+            let has_credit = |peer: &&PeerId| self.workers[peer].credit > 0;
+            let free: Vec<PeerId> = peers.iter().filter(has_credit).copied().collect();
+            let Some(peer) = granted.or_else(|| pool.choose(now, &free, candidates)) else {
+                break;
+            };
+            let attempt = Attempt {
+                peer,
+                number: job.attempts,
+                // Liveness: a job in the queue of a worker could wait while another worker is idle.
+                may_wait: mutant!(pool, JobSentToFullWorker),
+                first: None,
+                connect_by: job.deadline,
+                deadline: job.deadline,
+                redirect: Redirect::of(self.may_retry(pool, job.attempts + 1), pool),
+            };
+            let worker = self.workers.entry(peer).or_default();
+            match granted {
+                Some(_) => worker.reservation = Reservation::None,
+                None => worker.credit -= 1,
+            }
+            pool.begin(now, peer, candidates);
+            if let Some((id, job)) = self.pending.pop_first() {
+                self.running.insert(id, (job, peer, granted.is_some()));
+                self.actions.push(Action::Start(id, attempt));
+            }
+        }
+        for peer in peers.into_iter().filter(|_| !self.pending.is_empty()) {
+            let worker = self.workers.entry(peer).or_default();
+            if worker.reservation == Reservation::None {
+                worker.reservation = Reservation::Requested;
+                self.actions.push(Action::Reserve(peer));
+            }
+        }
+    }
+
+    /// Returns the next time at which [`schedule`](Self::schedule) must be called.
+    #[must_use]
+    pub fn poll_timeout(&self, now: Instant, pool: &Pool) -> Option<Instant> {
+        let delayed = self.delayed.keys().next().map(|(at, _)| *at);
+        let waiting = self.pending.values().next().and_then(|oldest| {
+            let pauses = self
+                .workers
+                .values()
+                .map(|it| it.paused_until)
+                .filter(|at| *at > now);
+            pauses
+                .chain(pool.next_return(now))
+                .chain([oldest.deadline])
+                .min()
+        });
+        delayed.into_iter().chain(waiting).min()
+    }
+}

@@ -1,0 +1,351 @@
+//! Tests of the pool, the router and the scheduler, with a deliberate bug for each rule.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
+
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use smalti_base::id::{Digest, Incarnation, PeerId};
+use smalti_base::time::{Duration, Instant};
+use smalti_base::{Mutant, MutantTest, assert_noticed};
+
+use super::CallRefusal;
+use super::call::{Attempt, Failure, Options, Router, Setback, Step};
+use super::pool::{Candidates, Health, Pool};
+use super::scheduler::{Action, Scheduler, Settings};
+
+const MS: u64 = 1_000_000;
+const NOW: Instant = Instant::ZERO;
+const BUSY: Setback = Setback::Refused(CallRefusal::Busy);
+const LOST: Setback = Setback::Lost((Incarnation::from_bytes([1; 16]), NOW), Failure::Unknown);
+const PEERS: [PeerId; 3] = [
+    PeerId::from_bytes([1; 32]),
+    PeerId::from_bytes([2; 32]),
+    PeerId::from_bytes([3; 32]),
+];
+const PLAIN: Options = Options {
+    deadline: Instant::FAR_FUTURE,
+    is_idempotent: false,
+    key: None,
+    route: None,
+};
+static NO_SUSPECTS: BTreeSet<PeerId> = BTreeSet::new();
+
+fn healthy(handlers: &[PeerId]) -> Candidates<'_> {
+    Candidates {
+        handlers,
+        suspects: &NO_SUSPECTS,
+        is_validating: false,
+        rtt: &|_| None,
+    }
+}
+
+fn pool(mutant: Option<Mutant>) -> Pool {
+    let mut pool = Pool::new(ChaCha8Rng::seed_from_u64(1));
+    pool.mutant = mutant;
+    pool
+}
+
+fn send(step: Step) -> Attempt {
+    match step {
+        Step::Send(attempt) => attempt,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn first_attempt(pool: &mut Pool, options: Options, handlers: &[PeerId]) -> (Router, Attempt) {
+    let mut router = Router::new(options, pool);
+    let attempt = send(router.next(NOW, pool, &healthy(handlers)));
+    (router, attempt)
+}
+
+fn queues_only_if_all_are_full(mut pool: Pool) {
+    let mut router = Router::new(PLAIN, &mut pool);
+    let mut tried = BTreeSet::new();
+    for may_wait in [false, false, false, true, true, true] {
+        let attempt = send(router.next(NOW, &mut pool, &healthy(&PEERS)));
+        assert!(attempt.may_wait == may_wait && tried.insert((attempt.peer, may_wait)));
+        router.report(NOW, &mut pool, &attempt, BUSY);
+    }
+    assert!(matches!(
+        router.next(NOW, &mut pool, &healthy(&PEERS)),
+        Step::Wait(_)
+    ));
+}
+
+/// Makes 20 calls per second for a minute, and returns the number that each handler received.
+fn shares(pool: &mut Pool, fails: impl Fn(PeerId, u64) -> bool) -> [usize; 3] {
+    let mut shares = [0; 3];
+    for call in 0..1_200 {
+        let now = Instant::from_nanos(call * 50 * MS);
+        let peer = send(Router::new(PLAIN, pool).next(now, pool, &healthy(&PEERS))).peer;
+        let health = if fails(peer, call) {
+            Health::Failed
+        } else {
+            Health::Succeeded
+        };
+        pool.end(now, peer, Duration::ZERO, health);
+        shares[usize::from(peer.as_bytes()[0]) - 1] += 1;
+    }
+    shares
+}
+
+fn ejects_an_outlier(mut pool: Pool) {
+    let [failing, ..] = shares(&mut pool, |peer, _| peer == PEERS[0]);
+    assert!((6..20).contains(&failing), "{failing}");
+}
+
+fn tolerates_errors_of_all_handlers(mut pool: Pool) {
+    shares(&mut pool, |_, _| true);
+    assert_eq!(pool.next_return(Instant::from_nanos(10_000 * MS)), None);
+}
+
+fn a_key_stays_with_its_handler(mut pool: Pool) {
+    for key in 0..20 {
+        let options = Options {
+            key: Some([key; 16]),
+            ..PLAIN
+        };
+        first_attempt(&mut pool, options, &PEERS[..1]);
+        let (mut router, attempt) = first_attempt(&mut pool, options, &PEERS);
+        assert_eq!(attempt.peer, PEERS[0]);
+        router.report(NOW, &mut pool, &attempt, Setback::Unreachable);
+        assert_ne!(
+            send(router.next(NOW, &mut pool, &healthy(&PEERS))).peer,
+            PEERS[0]
+        );
+    }
+}
+
+fn a_suspicion_moves_only_safe_work(mut pool: Pool) {
+    for is_idempotent in [false, true] {
+        let (_, attempt) = first_attempt(
+            &mut pool,
+            Options {
+                is_idempotent,
+                ..PLAIN
+            },
+            &PEERS,
+        );
+        let (one, all) = (BTreeSet::from([attempt.peer]), BTreeSet::from(PEERS));
+        let suspecting = |suspects| Candidates {
+            suspects,
+            ..healthy(&PEERS)
+        };
+        assert!(attempt.should_move(false, &suspecting(&one)));
+        assert_eq!(attempt.should_move(true, &suspecting(&one)), is_idempotent);
+        assert!(!attempt.should_move(false, &suspecting(&all)));
+    }
+}
+
+fn a_lost_call_is_retried_only_if_safe(mut pool: Pool) {
+    let mut after_loss = |options| {
+        let (mut router, attempt) = first_attempt(&mut pool, options, &PEERS);
+        router.report(NOW, &mut pool, &attempt, LOST);
+        let mut steps = std::iter::repeat_with(|| router.next(NOW, &mut pool, &healthy(&PEERS)));
+        match steps.find(|step| !matches!(step, Step::Wait(_))) {
+            Some(Step::Send(next)) => Some(next.peer == attempt.peer),
+            _ => None,
+        }
+    };
+    assert_eq!(after_loss(PLAIN), None);
+    assert_eq!(
+        after_loss(Options {
+            key: Some([0; 16]),
+            ..PLAIN
+        }),
+        Some(true)
+    );
+    let idempotent = Options {
+        is_idempotent: true,
+        ..PLAIN
+    };
+    let retried = (0..1_000).filter(|_| after_loss(idempotent) == Some(false));
+    assert_eq!(
+        retried.count(),
+        10 + 199,
+        "the budget allows a fifth of the calls"
+    );
+}
+
+fn scheduler(is_idempotent: bool) -> Scheduler {
+    Scheduler::new(Settings {
+        is_idempotent,
+        timeout: Duration::from_secs(60),
+        max_attempts: 3,
+    })
+}
+
+fn jobs_wait_at_the_dispatcher(mut pool: Pool) {
+    let (mut jobs, workers) = (scheduler(false), healthy(&PEERS[..2]));
+    let job = jobs.submit(NOW);
+    for _ in 0..2 {
+        let actions = jobs.schedule(NOW, &mut pool, &workers);
+        assert!(matches!(actions[..], [Action::Start(_, attempt)] if !attempt.may_wait));
+        jobs.report(NOW, &pool, job, BUSY);
+    }
+    assert_eq!(
+        jobs.schedule(NOW, &mut pool, &workers),
+        [PEERS[0], PEERS[1]].map(Action::Reserve)
+    );
+    jobs.reserved(NOW, PEERS[1], Ok(0));
+    let actions = jobs.schedule(NOW, &mut pool, &workers);
+    assert!(matches!(actions[..], [Action::Start(_, attempt)] if attempt.peer == PEERS[1]));
+    jobs.reserved(NOW, PEERS[0], Ok(0));
+    assert_eq!(
+        jobs.schedule(NOW, &mut pool, &workers),
+        [Action::Release(PEERS[0])]
+    );
+}
+
+/// Returns how often a job starts if each attempt loses its worker.
+fn starts_of_a_poison_job(mut pool: Pool, is_idempotent: bool) -> usize {
+    let (mut jobs, peers) = (
+        scheduler(is_idempotent),
+        [1, 2, 3, 4, 5].map(|it| PeerId::from_bytes([it; 32])),
+    );
+    let job = jobs.submit(NOW);
+    let has_started = |_: &u32| {
+        let actions = jobs.schedule(NOW, &mut pool, &healthy(&peers));
+        jobs.report(NOW, &pool, job, LOST);
+        actions != [Action::Fail(job, Failure::Unknown)]
+    };
+    (0..10).take_while(has_started).count()
+}
+
+fn cancelling_fails_waiting_jobs(mut pool: Pool) {
+    let mut jobs = scheduler(true);
+    let running = jobs.submit(NOW);
+    jobs.schedule(NOW, &mut pool, &healthy(&PEERS));
+    let waiting = jobs.submit(NOW);
+    jobs.cancel(Failure::Cancelled);
+    assert_eq!(
+        jobs.schedule(NOW, &mut pool, &healthy(&PEERS)),
+        [Action::Fail(waiting, Failure::Cancelled)]
+    );
+    jobs.report(NOW, &pool, running, LOST);
+    assert_eq!(
+        jobs.schedule(NOW, &mut pool, &healthy(&PEERS)),
+        [Action::Fail(running, Failure::Unknown)]
+    );
+}
+
+const RULES: [MutantTest<Pool>; 10] = [
+    (Mutant::QueuedBesideIdleHandler, queues_only_if_all_are_full),
+    (Mutant::OutlierNotEjected, ejects_an_outlier),
+    (
+        Mutant::SharedFailureEjects,
+        tolerates_errors_of_all_handlers,
+    ),
+    (Mutant::KeyNotPinned, a_key_stays_with_its_handler),
+    (
+        Mutant::SuspicionCancelsCall,
+        a_suspicion_moves_only_safe_work,
+    ),
+    (
+        Mutant::LostCallTriedElsewhere,
+        a_lost_call_is_retried_only_if_safe,
+    ),
+    (Mutant::JobSentToFullWorker, jobs_wait_at_the_dispatcher),
+    (Mutant::JobRetriedWithoutLimit, |pool| {
+        assert_eq!(starts_of_a_poison_job(pool, true), 3);
+    }),
+    (Mutant::LostJobRetried, |pool| {
+        assert_eq!(starts_of_a_poison_job(pool, false), 1);
+    }),
+    (Mutant::CancelledJobStarted, cancelling_fails_waiting_jobs),
+];
+
+#[test]
+fn all_rules_hold() {
+    for (_, test) in RULES {
+        test(pool(None));
+    }
+}
+
+#[test]
+fn deliberate_bugs_are_noticed() {
+    assert_noticed(&RULES, |mutant| pool(Some(mutant)));
+}
+
+#[test]
+fn a_waiting_job_times_out() {
+    let (mut jobs, mut pool) = (scheduler(true), pool(None));
+    let job = jobs.submit(NOW);
+    assert_eq!(jobs.schedule(NOW, &mut pool, &healthy(&[])), []);
+    let deadline = jobs.poll_timeout(NOW, &pool).unwrap();
+    assert_eq!(
+        jobs.schedule(deadline, &mut pool, &healthy(&[])),
+        [Action::Fail(job, Failure::Unavailable)]
+    );
+}
+
+#[test]
+fn removing_a_handler_moves_only_its_routes() {
+    let (mut pool, mut moved) = (pool(None), 0);
+    for route in 0..=255 {
+        let options = Options {
+            route: Some(Digest::of("test", &[&[route]])),
+            ..PLAIN
+        };
+        let [before, after] =
+            [&PEERS[..], &PEERS[1..]].map(|it| first_attempt(&mut pool, options, it).1.peer);
+        assert!(before == after || before == PEERS[0]);
+        moved += usize::from(before != after);
+    }
+    assert!((60..110).contains(&moved), "{moved}");
+}
+
+/// Returns the p99 latency in ms before and after one of eight handlers becomes ten times slower.
+fn latencies(seed: u64, calls_per_s: u64) -> [u64; 2] {
+    let ids: Vec<PeerId> = (0..8).map(|n| PeerId::from_bytes([n; 32])).collect();
+    let mut pool = Pool::new(ChaCha8Rng::seed_from_u64(seed));
+    // When each place of each handler is free.
+    let mut free = vec![[0_u64; 8]; 8];
+    let mut ends = BinaryHeap::new();
+    let mut seen = [Vec::new(), Vec::new()];
+    let pause = 1_000 * MS / calls_per_s;
+    for call in 0..20_000 {
+        let at = call * pause;
+        while let Some(Reverse((end, peer, begun))) = ends.peek().copied()
+            && end <= at
+        {
+            ends.pop();
+            let now = Instant::from_nanos(end);
+            pool.end(
+                now,
+                ids[peer],
+                Duration::from_nanos(end - begun),
+                Health::Succeeded,
+            );
+        }
+        let now = Instant::from_nanos(at);
+        let chosen = pool.choose(now, &ids, &healthy(&ids));
+        let peer = ids.iter().position(|id| Some(*id) == chosen).unwrap();
+        pool.begin(now, ids[peer], &healthy(&ids));
+        let half = usize::from(call >= 10_000);
+        let work = if peer == 0 && half == 1 {
+            50 * MS
+        } else {
+            5 * MS
+        };
+        let place = free[peer].iter_mut().min().unwrap();
+        *place = (*place).max(at) + work;
+        ends.push(Reverse((*place, peer, at)));
+        seen[half].push(*place - at);
+    }
+    seen.map(|mut latencies| {
+        latencies.sort_unstable();
+        latencies[latencies.len() * 99 / 100] / MS
+    })
+}
+
+#[test]
+fn one_slow_handler_of_eight_hardly_matters() {
+    for seed in 0..5 {
+        // Half of what eight can do.
+        let [before, after] = latencies(seed, 6_400);
+        assert!(before <= 15, "{before} ms");
+        assert!(after <= 55, "{after} ms");
+    }
+}

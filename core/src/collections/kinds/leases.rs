@@ -1,0 +1,49 @@
+//! The collection behind [`Leases`](crate::leases::Leases).
+
+use std::sync::Arc;
+
+use smalti_base::schema::Schema;
+use smalti_collections::element::TypeOf;
+use smalti_collections::leases::{Holder, LeaseTable};
+use smalti_collections::{AnyChange, Collection, Contents, Key, Types, Value};
+
+use super::typed::Typed;
+
+/// A [`LeaseTable`] with keys of type `K` and values of type `V`.
+#[derive(Clone)]
+pub(crate) struct TypedLeases<K, V>(Typed<LeaseTable, (K, V)>);
+
+impl<K, V> TypedLeases<K, V> {
+    pub(crate) fn table(&self) -> &LeaseTable {
+        &self.0
+    }
+}
+
+impl<K: Key, V: Value> Default for TypedLeases<K, V> {
+    fn default() -> Self {
+        Self::of(Self::empty().into())
+    }
+}
+
+impl<K: Key, V: Value> Collection for TypedLeases<K, V> {
+    const KIND: &'static str = "smalti leases 1";
+    type Change = ();
+
+    /// The holder takes the position of a queue's priority, so that exported rows include it.
+    fn types() -> Types {
+        Types::new::<V>(vec![
+            ("lease", Schema::of::<Holder>()),
+            ("key", Schema::of::<K>()),
+        ])
+    }
+
+    fn empty() -> Box<dyn Contents> {
+        Box::new(LeaseTable::new((TypeOf::key::<K>(1), TypeOf::value::<V>())))
+    }
+
+    fn of(contents: Arc<dyn Contents>) -> Self {
+        Self(Typed::of(contents))
+    }
+
+    fn change(_: AnyChange) {}
+}

@@ -1,0 +1,186 @@
+//! Runs the node's failure [detector](Detector), which groups, calls, jobs and streams share.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::liveness::{Detector, Sample, Traffic};
+use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
+use tokio::sync::Notify;
+
+use crate::runtime::{Connection, Runtime};
+use crate::task::Tasks;
+use crate::watch;
+
+/// The peers that are suspected to have failed.
+pub(crate) type Suspects = Arc<BTreeSet<PeerId>>;
+
+/// A handle to the failure detector.
+#[derive(Clone)]
+pub(crate) struct Liveness(Arc<Shared>);
+
+struct Shared {
+    runtime: Arc<dyn Runtime>,
+    local: PeerId,
+    period: Duration,
+    state: Mutex<State>,
+    suspects: watch::Sender<Suspects>,
+    /// Wakes the idle task when a watch starts.
+    started: Notify,
+}
+
+struct State {
+    detector: Detector,
+    /// All admitted connections, including replaced ones that are still in use.
+    connections: BTreeMap<PeerId, Vec<Arc<dyn Connection>>>,
+}
+
+fn sample(connections: Option<&Vec<Arc<dyn Connection>>>) -> Sample {
+    let all = || connections.into_iter().flatten();
+    Sample {
+        received: all().map(|it| it.received()).sum(),
+        rtt: all().map(|it| it.rtt()).min().unwrap_or_default(),
+    }
+}
+
+impl Liveness {
+    pub(super) fn start(tasks: &Tasks, local: PeerId, heartbeat_interval: Duration) -> Self {
+        let detector = Detector::new(heartbeat_interval);
+        let liveness = Self(Arc::new(Shared {
+            runtime: tasks.runtime().clone(),
+            local,
+            period: detector.period(),
+            state: Mutex::new(State {
+                detector,
+                connections: BTreeMap::new(),
+            }),
+            suspects: watch::Sender::new(Suspects::default()),
+            started: Notify::new(),
+        }));
+        tasks.spawn("failure detector", liveness.clone().run());
+        liveness
+    }
+
+    /// Returns the interval at which the detector samples a watched peer.
+    pub(crate) fn period(&self) -> Duration {
+        self.0.period
+    }
+
+    pub(crate) fn suspects(&self) -> Suspects {
+        self.0.suspects.borrow().clone()
+    }
+
+    /// Returns a receiver that is notified of later changes.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Suspects> {
+        let mut receiver = self.0.suspects.subscribe();
+        receiver.borrow_and_update();
+        receiver
+    }
+
+    /// Watches `peer` until the result is dropped. The local node is never watched.
+    pub(crate) fn watch(&self, peer: PeerId, traffic: Traffic) -> Option<PeerWatch> {
+        if peer == self.0.local {
+            return None;
+        }
+        self.update(|state| {
+            if state.detector.is_idle() {
+                self.0.started.notify_one();
+            }
+            let sample = sample(state.connections.get(&peer));
+            state
+                .detector
+                .watch(self.0.runtime.now(), peer, traffic, sample);
+        });
+        Some(PeerWatch {
+            liveness: self.clone(),
+            peer,
+            traffic,
+        })
+    }
+
+    /// Counts the packets of `connection`, and discards the peer's probes. Never completes.
+    pub(super) async fn monitor(&self, connection: Arc<dyn Connection>, incarnation: Incarnation) {
+        let peer = connection.peer();
+        self.update(|state| {
+            state
+                .connections
+                .entry(peer)
+                .or_default()
+                .push(connection.clone());
+            state.detector.connected(peer, incarnation);
+        });
+        let _monitored = Monitored(self, &connection);
+        while connection.read_datagram().await.is_ok() {}
+        std::future::pending::<()>().await;
+    }
+
+    /// Changes the state, and publishes the suspects if they have changed.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.0.state.lock().ignore_poison();
+        let output = change(&mut state);
+        let suspects = state.detector.suspects();
+        if **self.0.suspects.borrow() != *suspects {
+            self.0.suspects.send_replace(Arc::new(suspects.clone()));
+        }
+        output
+    }
+
+    async fn run(self) {
+        let runtime = &self.0.runtime;
+        loop {
+            while self.update(|state| state.detector.is_idle()) {
+                self.0.started.notified().await;
+            }
+            runtime
+                .sleep_until(runtime.now() + self.0.period, "failure detector")
+                .await;
+            self.update(
+                |State {
+                     detector,
+                     connections,
+                 }| {
+                    for peer in detector.tick(runtime.now(), |peer| sample(connections.get(peer))) {
+                        // The peer's transport acknowledges the datagram. If sending fails, the
+                        // connection has closed and the missing acknowledgement is the right result.
+                        if let Some(newest) = connections.get(&peer).and_then(|all| all.last()) {
+                            let _ = newest.send_datagram(Bytes::new());
+                        }
+                    }
+                },
+            );
+        }
+    }
+}
+
+/// Removes a connection from the detector when it is dropped.
+struct Monitored<'a>(&'a Liveness, &'a Arc<dyn Connection>);
+
+impl Drop for Monitored<'_> {
+    fn drop(&mut self) {
+        let peer = self.1.peer();
+        self.0.update(|state| {
+            let all = state.connections.entry(peer).or_default();
+            all.retain(|it| !Arc::ptr_eq(it, self.1));
+            if all.is_empty() {
+                state.connections.remove(&peer);
+            }
+        });
+    }
+}
+
+/// Keeps the failure detector watching a peer.
+pub(crate) struct PeerWatch {
+    liveness: Liveness,
+    peer: PeerId,
+    traffic: Traffic,
+}
+
+impl Drop for PeerWatch {
+    fn drop(&mut self) {
+        let now = self.liveness.0.runtime.now();
+        self.liveness
+            .update(|state| state.detector.unwatch(now, self.peer, self.traffic));
+    }
+}

@@ -1,0 +1,250 @@
+//! The state that the clones of a caller share: the known handlers and the limit of running calls.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use smalti_base::id::{Digest, FunctionId, PeerId};
+use smalti_base::liveness::Traffic;
+use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Instant;
+use smalti_discovery::Catalog;
+use smalti_messaging::functions::call::Failure;
+use smalti_messaging::functions::pool::{Candidates, Pool};
+use smalti_messaging::functions::{Described, FUNCTIONS_ALPN, Offered};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::discovery::{PeerCondition, PeerPredicate, satisfies};
+use crate::functions::{CallError, Functions};
+use crate::meters::FunctionMeter;
+use crate::observer::{Outcome, Span};
+use crate::task::stopped::Stopped;
+use crate::tickets::Gate;
+
+/// The maximum number of running calls of one caller. A connection has a limited number of streams,
+/// so the calls of a slow function would otherwise block those of all other functions.
+pub(super) const RUNNING_MAX: usize = 1_024;
+
+/// The part of a caller that does not depend on the function's types.
+pub(in crate::functions) struct Core {
+    pub(in crate::functions) functions: Functions,
+    pub(in crate::functions) function: FunctionId,
+    pub(in crate::functions) is_idempotent: bool,
+    pub(super) excludes_local: bool,
+    pub(super) schema: Digest,
+    /// The type of requests, for handlers that have other types.
+    pub(super) request: Described,
+    pub(super) predicates: Vec<PeerPredicate>,
+    pub(super) gate: Option<Gate>,
+    pub(super) online_when: PeerCondition,
+    pub(super) meter: Arc<FunctionMeter>,
+    pub(super) running: Arc<Semaphore>,
+    pub(super) pool: Arc<Mutex<Pool>>,
+    pub(super) state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The catalog from which the handlers were read.
+    catalog: Catalog,
+    handlers: BTreeSet<PeerId>,
+    /// The handlers that have other types.
+    pub(super) others: BTreeSet<PeerId>,
+}
+
+impl State {
+    /// Returns the catalog and the handlers in it, in ascending order.
+    pub(super) fn seen(&self) -> (Catalog, Vec<PeerId>) {
+        (
+            self.catalog.clone(),
+            self.handlers.iter().copied().collect(),
+        )
+    }
+}
+
+impl Core {
+    pub(in crate::functions) fn now(&self) -> Instant {
+        self.functions.0.tasks.runtime().now()
+    }
+
+    pub(in crate::functions) fn pool(&self) -> MutexGuard<'_, Pool> {
+        self.pool.lock().ignore_poison()
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().ignore_poison()
+    }
+
+    /// Runs a step of a state machine with the current candidates.
+    pub(in crate::functions) fn decide<T>(
+        &self,
+        step: impl FnOnce(Instant, &mut Pool, &Candidates<'_>) -> T,
+    ) -> T {
+        let (catalog, mut handlers) = self.refreshed().seen();
+        let mut is_validating = false;
+        if let Some(gate) = &self.gate {
+            handlers.retain(|peer| {
+                let decision = gate.decision(peer);
+                is_validating |= decision.is_none();
+                decision == Some(true)
+            });
+        }
+        let suspects = self.functions.0.connections.liveness().suspects();
+        let candidates = Candidates {
+            handlers: &handlers,
+            suspects: &suspects,
+            is_validating,
+            rtt: &|peer| catalog.rtt(peer),
+        };
+        let (now, mut pool) = (self.now(), self.pool());
+        let (output, rechecks) = (
+            step(now, &mut pool, &candidates),
+            pool.take_rechecks(now, &candidates),
+        );
+        drop(pool);
+        rechecks.into_iter().for_each(|peer| self.recheck(peer));
+        output
+    }
+
+    /// Tries to reach a suspected handler in the background, so that no call has to.
+    fn recheck(&self, peer: PeerId) {
+        let shared = self.functions.0.clone();
+        self.functions
+            .0
+            .tasks
+            .spawn("recheck a handler", async move {
+                let (liveness, runtime) = (shared.connections.liveness(), shared.tasks.runtime());
+                let _watch = liveness.watch(peer, Traffic::Probes);
+                let probe = async {
+                    let _connection = shared.connections.lease(peer, FUNCTIONS_ALPN).await;
+                    runtime
+                        .sleep_until(runtime.now() + liveness.period() * 8, "recheck")
+                        .await;
+                };
+                shared.draining.run_until_cancelled(probe).await;
+            });
+    }
+
+    /// Returns a future that resolves when the catalog, a ticket decision or a suspicion changes
+    /// after this call, and fails when the node has shut down.
+    pub(in crate::functions) fn next_change(
+        &self,
+    ) -> impl Future<Output = Result<(), Stopped>> + use<> {
+        let shared = &self.functions.0;
+        let shutdown = shared.shutdown.clone();
+        let mut catalog = shared.discovery.catalog_watch_for(&self.predicates);
+        catalog.mark_seen();
+        let mut suspects = shared.connections.liveness().subscribe();
+        let mut decisions = self.gate.as_ref().map(Gate::decisions);
+        if let Some(decisions) = &mut decisions {
+            decisions.borrow_and_update();
+        }
+        let decided = async move {
+            match &mut decisions {
+                Some(decisions) => decisions.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        async move {
+            crate::select! {
+                () = shutdown.cancelled() => Err(Stopped::ShutDown),
+                changed = catalog.changed() => changed.map(drop),
+                changed = suspects.changed() => changed,
+                decided = decided => decided.map_err(|_| Stopped::ShutDown),
+            }
+        }
+    }
+
+    /// Records that a call has ended without an answer, and returns the error for the caller.
+    pub(in crate::functions) fn fail<E>(&self, failure: Failure, mut span: Span) -> CallError<E> {
+        self.meter.refuse();
+        if span.is_open() {
+            // The application's error type may not be printable.
+            let error = CallError::<()>::from(failure.clone());
+            span.end(match error.may_have_run() {
+                true => Outcome::Unknown(&error),
+                false => Outcome::Failed(&error),
+            });
+        }
+        failure.into()
+    }
+
+    /// Waits until fewer than [`RUNNING_MAX`] calls are running, or returns `None` at `deadline`.
+    pub(in crate::functions) async fn permit(
+        &self,
+        deadline: Instant,
+    ) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = self.running.clone().try_acquire_owned() {
+            return Some(permit);
+        }
+        let (permit, limit) = (
+            self.running.clone().acquire_owned(),
+            deadline.since(self.now()),
+        );
+        self.functions
+            .0
+            .tasks
+            .timeout(limit, "turn of a call", permit)
+            .await?
+            .ok()
+    }
+
+    /// Returns the digest of the types with which `peer` serves the function.
+    fn served_by(&self, catalog: &Catalog, peer: &PeerId) -> Option<Digest> {
+        let is_excluded = self.excludes_local && *peer == self.functions.0.discovery.local_id();
+        let entry = catalog.get(peer).filter(|_| !is_excluded)?;
+        Offered::of(entry).get(&self.function)
+    }
+
+    /// Waits until the catalog lists a handler that the last decision has not seen. Cancel safe.
+    pub(super) async fn newcomer(&self) {
+        let (seen, handlers) = self.state().seen();
+        let mut catalog = self
+            .functions
+            .0
+            .discovery
+            .catalog_watch_for(&self.predicates);
+        // The catalog is locked while this closure runs. Locking the state or calling a predicate of
+        // the application could therefore deadlock.
+        let has_newcomer = |catalog: &Catalog| {
+            let mut touched = catalog.touched_since(&seen).into_iter();
+            touched.any(|it| !handlers.contains(&it) && self.served_by(catalog, &it).is_some())
+        };
+        if catalog.wait_for(has_newcomer).await.is_err() {
+            // The node shuts down.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns the state after updating it from the current catalog.
+    pub(super) fn refreshed(&self) -> MutexGuard<'_, State> {
+        let catalog = self.functions.0.discovery.catalog();
+        let seen = self.state().catalog.clone();
+        // The application's predicates may ask for whatever they like, so the state is not locked meanwhile.
+        let touched = catalog.touched_since(&seen).into_iter().map(|peer| {
+            let schema = self.served_by(&catalog, &peer);
+            (
+                peer,
+                schema.filter(|_| satisfies(&catalog, &peer, &self.predicates)),
+            )
+        });
+        let touched: Vec<_> = touched.collect();
+        let mut state = self.state();
+        for (peer, schema) in touched {
+            match schema {
+                Some(schema) => {
+                    state.handlers.insert(peer);
+                    match schema == self.schema {
+                        true => state.others.remove(&peer),
+                        false => state.others.insert(peer),
+                    };
+                }
+                None => {
+                    state.handlers.remove(&peer);
+                    state.others.remove(&peer);
+                }
+            }
+        }
+        state.catalog = catalog;
+        state
+    }
+}

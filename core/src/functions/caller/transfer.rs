@@ -1,0 +1,280 @@
+//! One attempt of a call or a job: connects, sends the request and waits for the first answer.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::liveness::Traffic;
+use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::CloseCode;
+use smalti_messaging::functions::call::{Attempt, Failure, Setback};
+use smalti_messaging::functions::pool::Health;
+use smalti_messaging::functions::{Call, CallRefusal, Key, Message};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::Core;
+use crate::connections::LinkError;
+use crate::connections::link::Link;
+use crate::functions::attempt::{Answer, Sent};
+use crate::functions::call::Calls;
+use crate::observer::Outcome;
+use crate::runtime::StreamError;
+use crate::tickets::while_admitted;
+
+/// An attempt that a state machine has started. Dropping it reports its result to the pool.
+pub(in crate::functions) struct Running {
+    pub(super) core: Arc<Core>,
+    pub(super) attempt: Attempt,
+    /// The start of the call, and of this attempt.
+    call_begun: Instant,
+    begun: Instant,
+    /// The time until the first answer.
+    latency: Option<Duration>,
+    pub(super) health: Health,
+}
+
+/// An attempt whose handler has started the function and has answered.
+pub(in crate::functions) struct Answered {
+    /// The answer that the application has not received yet.
+    pub(super) next: Option<Answer>,
+    pub(super) sent: Sent,
+    pub(super) running: Running,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Answered {
+    /// Holds `permit` until the last reply has been read.
+    pub(in crate::functions) fn holding(mut self, permit: OwnedSemaphorePermit) -> Self {
+        self.permit = Some(permit);
+        self
+    }
+
+    pub(in crate::functions) const fn outcome(&self) -> Outcome<'static> {
+        match self.next {
+            Some(Answer::Reply(..) | Answer::End) => Outcome::Ok,
+            Some(Answer::Failed(_)) => Outcome::Failed(&"the function returned an error"),
+            _ => Outcome::Unknown(&"no reply"),
+        }
+    }
+}
+
+impl Running {
+    pub(in crate::functions) fn new(
+        core: &Arc<Core>,
+        attempt: Attempt,
+        call_begun: Instant,
+    ) -> Self {
+        Self {
+            core: core.clone(),
+            attempt,
+            call_begun,
+            begun: core.now(),
+            latency: None,
+            health: Health::Unknown,
+        }
+    }
+
+    /// Sends the request, on the link of a `reserved` slot if there is one.
+    pub(in crate::functions) async fn send(
+        mut self,
+        reserved: Option<Link<Calls>>,
+        key: Option<Key>,
+        request: &Bytes,
+    ) -> Result<Answered, Setback> {
+        let mut result = self.exchange(reserved, key, request).await;
+        // The handler's types have changed, and the catalog does not show it yet.
+        if matches!(result, Err(Setback::Refused(CallRefusal::SchemaRequired))) {
+            self.core.state().others.insert(self.attempt.peer);
+            result = self.exchange(None, key, request).await;
+        }
+        self.health = match &result {
+            Ok((Answer::Reply(..) | Answer::End, _)) => Health::Succeeded,
+            Ok(_)
+            | Err(Setback::TimedOut | Setback::Refused(CallRefusal::IncompatibleSchema(_))) => {
+                Health::Failed
+            }
+            Err(Setback::Unreachable | Setback::Suspected | Setback::Lost(..)) => {
+                Health::Unreachable
+            }
+            Err(Setback::Refused(_) | Setback::Unauthorized) => Health::Unknown,
+        };
+        let (answer, sent) = result?;
+        let now = self.core.now();
+        self.latency = Some(now.since(self.begun));
+        self.core.meter.record(now.since(self.call_begun));
+        Ok(Answered {
+            next: Some(answer),
+            sent,
+            running: self,
+            permit: None,
+        })
+    }
+
+    async fn exchange(
+        &self,
+        reserved: Option<Link<Calls>>,
+        key: Option<Key>,
+        request: &Bytes,
+    ) -> Result<(Answer, Sent), Setback> {
+        let (core, attempt) = (&*self.core, &self.attempt);
+        let sending = async {
+            let link = match reserved {
+                Some(link) => link,
+                None => {
+                    let opening = core.functions.0.connections.open::<Calls>(attempt.peer);
+                    self.supervise(attempt.connect_by, false, opening)
+                        .await?
+                        .map_err(unreachable)?
+                }
+            };
+            let sending = Sent::by(link, self.header(key, request), request.clone());
+            self.supervise(attempt.deadline, false, sending)
+                .await?
+                .map_err(unreachable)
+        };
+        // Safety: a request may be confidential. The handler's ticket can expire while this node
+        // connects, or before a call with a key is repeated.
+        let sending = while_admitted(core.gate.as_ref(), &attempt.peer, sending);
+        let mut sent = sending.await.ok_or(Setback::Unauthorized)??;
+        let answer = core.answer(attempt.peer, &mut sent);
+        match self.supervise(attempt.deadline, true, answer).await? {
+            Ok(Answer::Refused(refusal)) => Err(Setback::Refused(refusal)),
+            Ok(answer) => Ok((answer, sent)),
+            Err(failure) => Err(Setback::Lost((sent.run(), self.begun), failure)),
+        }
+    }
+
+    fn header(&self, key: Option<Key>, request: &Bytes) -> Call {
+        let (core, attempt, now) = (&self.core, &self.attempt, self.core.now());
+        let has_other_types = core.state().others.contains(&attempt.peer);
+        Call {
+            function: core.function,
+            schema: core.schema,
+            request: has_other_types.then(|| core.request.clone()),
+            len: u32::try_from(request.len()).unwrap_or(u32::MAX),
+            left: attempt.deadline.since(now),
+            attempt: attempt.number,
+            key,
+            repeats: attempt.repeats(now),
+            tickets: core.functions.0.discovery.ticket_version(),
+            may_wait: attempt.may_wait,
+        }
+    }
+
+    /// Runs `future` until `deadline`, or until the attempt should leave a suspected handler.
+    async fn supervise<F: Future>(
+        &self,
+        deadline: Instant,
+        is_sent: bool,
+        future: F,
+    ) -> Result<F::Output, Setback> {
+        let (tasks, mut future) = (&self.core.functions.0.tasks, pin!(future));
+        let left = || deadline.since(self.core.now());
+        // Most calls end within one period, and never involve the failure detector.
+        let period = self.core.functions.0.connections.liveness().period();
+        if let Some(output) = tasks
+            .timeout(left().min(period), "call", future.as_mut())
+            .await
+        {
+            return Ok(output);
+        }
+        let (timed_out, suspected) = match is_sent {
+            true => (Setback::TimedOut, Setback::Suspected),
+            false => (Setback::Unreachable, Setback::Unreachable),
+        };
+        crate::select! {
+            output = tasks.timeout(left(), "call", future) => output.ok_or(timed_out),
+            () = Box::pin(self.suspected(is_sent)) => Err(suspected),
+        }
+    }
+
+    /// Watches the handler, and completes if the attempt should move to another one.
+    async fn suspected(&self, is_sent: bool) {
+        let (liveness, mut watch) = (self.core.functions.0.connections.liveness(), None);
+        loop {
+            let changed = self.core.next_change();
+            let (should_move, has_others) = self.core.decide(|_, _, candidates| {
+                (
+                    self.attempt.should_move(is_sent, candidates),
+                    candidates.handlers.len() > 1,
+                )
+            });
+            if should_move {
+                return;
+            }
+            // Even if this call cannot move, a suspicion redirects later ones.
+            if has_others && watch.is_none() {
+                watch = liveness.watch(self.attempt.peer, Traffic::Probes);
+            }
+            if changed.await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let now = self.core.now();
+        let latency = self.latency.unwrap_or_else(|| now.since(self.begun));
+        self.core
+            .pool()
+            .end(now, self.attempt.peer, latency, self.health);
+    }
+}
+
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "this function is passed to `map_err`"
+)]
+fn unreachable(error: LinkError) -> Setback {
+    tracing::debug!(%error, "handler is unreachable");
+    Setback::Unreachable
+}
+
+impl Core {
+    /// Waits for the next free slot of `worker`. Returns the link for the call, and the number of
+    /// further free slots.
+    pub(in crate::functions) async fn reserve(
+        &self,
+        worker: PeerId,
+    ) -> Result<(Link<Calls>, u32), Setback> {
+        let shared = &self.functions.0;
+        let mut link = shared
+            .connections
+            .open::<Calls>(worker)
+            .await
+            .map_err(unreachable)?;
+        let request = Message::Reserve {
+            function: self.function,
+            tickets: shared.discovery.ticket_version(),
+        };
+        link.send(&request).await.map_err(unreachable)?;
+        match link.recv().await.map_err(unreachable)? {
+            Some(Message::Reserved { spare }) => Ok((link, spare)),
+            Some(Message::Refused(refusal)) => Err(Setback::Refused(refusal)),
+            _ => Err(Setback::Unreachable),
+        }
+    }
+
+    /// Waits for the next answer of `handler`, while both sides have valid tickets. Cancel safe.
+    pub(super) async fn answer(&self, handler: PeerId, sent: &mut Sent) -> Result<Answer, Failure> {
+        let expired = CloseCode::CALL_TICKET_EXPIRED;
+        let answer = while_admitted(self.gate.as_ref(), &handler, sent.answer()).await;
+        match answer {
+            Some(Ok(answer)) => Ok(answer),
+            Some(Err(LinkError::Stream(StreamError::Reset(code)))) if code == expired => {
+                Err(Failure::CallerTicketExpired)
+            }
+            Some(Err(error)) => {
+                tracing::debug!(peer = %handler.short(), %error, "lost the handler of a call");
+                Err(Failure::Unknown)
+            }
+            None => {
+                sent.cancel(expired);
+                Err(Failure::HandlerTicketExpired)
+            }
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! The task that runs the [`Scheduler`] of a dispatcher.
+//!
+//! The tasks of jobs are not cancelled with the node, because each job must reach a callback. They
+//! end by themselves when the node's functions close.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smalti_base::id::PeerId;
+use smalti_base::time::Instant;
+use smalti_messaging::datum::Datum;
+use smalti_messaging::functions::CallRefusal;
+use smalti_messaging::functions::call::{Attempt, Failure, Setback};
+use smalti_messaging::functions::scheduler::{Action, JobId, Scheduler, Settings};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio_util::sync::ReusableBoxFuture;
+
+use super::{OnDone, OnFailed};
+use crate::connections::link::Link;
+use crate::functions::CallError;
+use crate::functions::call::Calls;
+use crate::functions::caller::{Core, ReplyReader, Running};
+use crate::observer::{Activity, Outcome, Span};
+use crate::task::Tasks;
+use crate::task::timer::Timer;
+
+pub(super) struct Callbacks<Q, R, E> {
+    pub(super) on_done: OnDone<R>,
+    pub(super) on_failed: OnFailed<Q, E>,
+}
+
+pub(super) struct Job<Q> {
+    request: Bytes,
+    /// The original value, for the failure callback.
+    value: Q,
+    /// Counts the job as in flight until its callback has returned.
+    _permit: OwnedSemaphorePermit,
+}
+
+impl<Q> Job<Q> {
+    pub(super) const fn new(request: Bytes, value: Q, permit: OwnedSemaphorePermit) -> Self {
+        Self {
+            request,
+            value,
+            _permit: permit,
+        }
+    }
+}
+
+pub(super) enum Event<Q> {
+    Submitted(Job<Q>),
+    Closed,
+    Dropped,
+    Reserved(PeerId, Result<(Box<Link<Calls>>, u32), Setback>),
+    Finished(JobId),
+    Returned(JobId, Job<Q>, Setback),
+}
+
+/// Starts the driver. It ends once the dispatcher is closed or cancelled, and no job is left.
+pub(super) fn start<Q: Datum, R: Datum, E: Datum>(
+    tasks: &Tasks,
+    core: Arc<Core>,
+    settings: Settings,
+    callbacks: Callbacks<Q, R, E>,
+) -> mpsc::UnboundedSender<Event<Q>> {
+    let (events, queue) = mpsc::unbounded_channel();
+    let driver = Driver {
+        tasks: tasks.clone(),
+        reservations: tasks.child(),
+        core,
+        callbacks: Arc::new(callbacks),
+        events: events.clone(),
+        scheduler: Scheduler::new(settings),
+        waiting: BTreeMap::new(),
+        slots: BTreeMap::new(),
+        is_closed: false,
+    };
+    tasks.spawn_until_done("dispatcher", driver.run(queue));
+    events
+}
+
+struct Driver<Q, R, E> {
+    tasks: Tasks,
+    reservations: Tasks,
+    core: Arc<Core>,
+    callbacks: Arc<Callbacks<Q, R, E>>,
+    events: mpsc::UnboundedSender<Event<Q>>,
+    scheduler: Scheduler,
+    waiting: BTreeMap<JobId, Job<Q>>,
+    /// The links of the granted reservations.
+    slots: BTreeMap<PeerId, Link<Calls>>,
+    is_closed: bool,
+}
+
+impl<Q: Datum, R: Datum, E: Datum> Driver<Q, R, E> {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Event<Q>>) {
+        let draining = self.core.functions.0.draining.clone();
+        let mut timer = Timer::new(self.tasks.runtime().clone());
+        let mut changed = ReusableBoxFuture::new(self.core.next_change());
+        loop {
+            let is_draining = draining.is_cancelled();
+            if is_draining {
+                self.cancel(Failure::ShuttingDown);
+            }
+            let timeout = self.turn(&mut queue);
+            if self.is_closed && self.scheduler.is_idle() {
+                break;
+            }
+            let core = &self.core;
+            let interrupted = async {
+                match is_draining {
+                    true => std::future::pending().await,
+                    false => crate::select! {
+                        () = draining.cancelled() => (),
+                        _ = &mut changed => changed.set(core.next_change()),
+                    },
+                }
+            };
+            let event = crate::select! {
+                event = queue.recv() => event,
+                _ = timer.until(timeout) => None,
+                () = interrupted => None,
+            };
+            event.into_iter().for_each(|event| self.handle(event));
+        }
+        // A job may have been submitted while the node started to shut down.
+        queue.close();
+        self.turn(&mut queue);
+        self.reservations.cancel();
+    }
+
+    /// Handles the queued events, carries out the resulting actions, and returns the next timeout.
+    fn turn(
+        &mut self,
+        queue: &mut mpsc::UnboundedReceiver<Event<Q>>,
+    ) -> Option<(Instant, &'static str)> {
+        while let Ok(event) = queue.try_recv() {
+            self.handle(event);
+        }
+        let (actions, timeout) = self.core.decide(|now, pool, candidates| {
+            let actions = self.scheduler.schedule(now, pool, candidates);
+            (actions, self.scheduler.poll_timeout(now, pool))
+        });
+        for action in actions {
+            match action {
+                Action::Reserve(worker) => self.reserve(worker),
+                Action::Release(worker) => drop(self.slots.remove(&worker)),
+                Action::Start(id, attempt) => self.start(id, attempt),
+                Action::Fail(id, failure) => self.fail(id, failure),
+            }
+        }
+        timeout.map(|at| (at, "dispatcher"))
+    }
+
+    fn cancel(&mut self, reason: Failure) {
+        self.is_closed = true;
+        self.scheduler.cancel(reason);
+    }
+
+    fn handle(&mut self, event: Event<Q>) {
+        let now = self.core.now();
+        match event {
+            Event::Submitted(job) => drop(self.waiting.insert(self.scheduler.submit(now), job)),
+            Event::Closed => self.is_closed = true,
+            Event::Dropped => self.cancel(Failure::Cancelled),
+            Event::Reserved(worker, result) => {
+                let spare = result.map(|(link, spare)| {
+                    self.slots.insert(worker, *link);
+                    spare
+                });
+                self.scheduler.reserved(now, worker, spare);
+            }
+            Event::Finished(id) => self.scheduler.finished(id),
+            Event::Returned(id, job, setback) => {
+                self.waiting.insert(id, job);
+                self.scheduler.report(now, &self.core.pool(), id, setback);
+            }
+        }
+    }
+
+    fn reserve(&self, worker: PeerId) {
+        let (core, events) = (self.core.clone(), self.events.clone());
+        self.reservations.spawn("reserve a worker", async move {
+            let result = core.reserve(worker).await;
+            let _ = events.send(Event::Reserved(
+                worker,
+                result.map(|(link, spare)| (Box::new(link), spare)),
+            ));
+        });
+    }
+
+    fn start(&mut self, id: JobId, attempt: Attempt) {
+        let job = self
+            .waiting
+            .remove(&id)
+            .expect("the scheduler starts only waiting jobs");
+        let (core, slot) = (self.core.clone(), self.slots.remove(&attempt.peer));
+        let (events, callbacks) = (self.events.clone(), self.callbacks.clone());
+        let (running, request) = (
+            Running::new(&core, attempt, core.now()),
+            job.request.clone(),
+        );
+        self.tasks.spawn_until_done("job", async move {
+            let mut span = Span::start(Activity::Call(core.function));
+            let sending = async {
+                let permit = core.permit(attempt.deadline).await;
+                let permit = permit.ok_or(Setback::Refused(CallRefusal::Busy))?;
+                Ok(running.send(slot, None, &request).await?.holding(permit))
+            };
+            let result = match core.functions.0.shutdown.run_until_cancelled(sending).await {
+                Some(Ok(answered)) => {
+                    span.end(answered.outcome());
+                    ReplyReader::<R, E>::new(answered)
+                        .recv()
+                        .await
+                        .unwrap_or(Err(CallError::NoReply))
+                }
+                Some(Err(setback)) => {
+                    span.end(Outcome::Failed(&"the attempt ended without an answer"));
+                    // The driver runs until all jobs have ended.
+                    let _ = events.send(Event::Returned(id, job, setback));
+                    return;
+                }
+                None => Err(core.fail(Failure::Unknown, span)),
+            };
+            // This precedes the callback, which may panic.
+            let _ = events.send(Event::Finished(id));
+            match result {
+                Ok(reply) => (callbacks.on_done)(reply),
+                Err(error) => (callbacks.on_failed)(job.value, error),
+            }
+        });
+    }
+
+    fn fail(&mut self, id: JobId, failure: Failure) {
+        let job = self
+            .waiting
+            .remove(&id)
+            .expect("the scheduler fails only waiting jobs");
+        let (core, callbacks) = (self.core.clone(), self.callbacks.clone());
+        // A separate task keeps a callback that blocks or panics from stopping the dispatcher.
+        self.tasks.spawn_until_done("failed job", async move {
+            let (job, span) = (job, Span::start(Activity::Call(core.function)));
+            (callbacks.on_failed)(job.value, core.fail(failure, span));
+        });
+    }
+}

@@ -1,0 +1,358 @@
+//! The task that runs the lease [`Client`] of one set of leases.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use smalti_base::sync::IgnorePoison;
+use smalti_collections::leases::{
+    ClaimId, Client, Event, LeaseOperation, Moment, Request, Settings, UpdateReply,
+};
+use smalti_collections::{AnyKey, AnyValue, Key, Operations, Unwritable, Value};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::LeaseError;
+use crate::collections::Writer;
+use crate::collections::kinds::TypedLeases;
+use crate::groups::{CommandError, Stopped};
+use crate::observer::{self, Activity, Outcome, Span};
+use crate::runtime::{BoxFuture, Runtime};
+use crate::task::timer::Timer;
+use crate::task::{Tasks, warn_limited};
+use crate::watch;
+
+/// The lease tasks of a node.
+#[derive(Clone)]
+pub(crate) struct LeaseTasks {
+    tasks: Tasks,
+    stopping: CancellationToken,
+}
+
+impl LeaseTasks {
+    pub(crate) fn new(tasks: &Tasks) -> Self {
+        Self {
+            tasks: tasks.child(),
+            stopping: CancellationToken::new(),
+        }
+    }
+
+    /// Ends all leases of the node, and waits until their keys have been released.
+    pub(crate) async fn shut_down(&self) {
+        self.stopping.cancel();
+        self.tasks.ended().await;
+    }
+
+    /// Starts the task for `table`. The task ends when the port is dropped.
+    pub(super) fn start<K: Key, V: Value>(
+        &self,
+        table: Writer<TypedLeases<K, V>>,
+        settings: Settings,
+    ) -> Arc<Port> {
+        let runtime = self.tasks.runtime();
+        let random = runtime.seed("lease sessions").as_chunks().0[0];
+        let (inputs, queue) = mpsc::unbounded_channel();
+        let port = Port {
+            runtime: runtime.clone(),
+            inputs,
+            next_claim: AtomicU64::new(0),
+            deadline: Arc::default(),
+            _in_use: table.release_guard(),
+        };
+        let driver = Driver {
+            tasks: self.tasks.clone(),
+            table,
+            client: Client::new(settings, u64::from_le_bytes(random)),
+            deadline: port.deadline.clone(),
+            requests: BTreeMap::new(),
+            leases: BTreeMap::new(),
+            error: stopped(Stopped::ShutDown),
+        };
+        self.tasks
+            .spawn("leases", driver.run(queue, self.stopping.clone()));
+        Arc::new(port)
+    }
+}
+
+/// The state of a granted lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Held,
+    Lost,
+    Released,
+}
+
+pub(super) struct Grant {
+    pub(super) token: u64,
+    pub(super) state: watch::Receiver<State>,
+}
+
+type Reply = oneshot::Sender<Result<Option<Grant>, LeaseError>>;
+
+enum Input {
+    /// A request with its encoded size.
+    Acquire(Request, usize, Reply),
+    Release(ClaimId),
+}
+
+/// Connects the application's handles and leases to the task.
+pub(super) struct Port {
+    runtime: Arc<dyn Runtime>,
+    inputs: mpsc::UnboundedSender<Input>,
+    next_claim: AtomicU64,
+    /// A copy of [`Client::deadline`], so that `is_held` does not depend on the task being polled.
+    deadline: Arc<Mutex<Moment>>,
+    /// Marks the collection as in use by the application.
+    _in_use: DropGuard,
+}
+
+impl Port {
+    /// Requests a key, and withdraws the request if the future is dropped.
+    pub(super) async fn acquire(
+        self: &Arc<Self>,
+        key: AnyKey,
+        value: AnyValue,
+        may_wait: bool,
+    ) -> Result<Option<(Grant, ClaimGuard)>, LeaseError> {
+        let id = self.next_claim.fetch_add(1, Ordering::Relaxed);
+        let request = Request {
+            id,
+            may_wait,
+            key,
+            value,
+        };
+        // An invalid request must not fail the others in its batch.
+        let mut encoded = Operations::default();
+        encoded.push(&request);
+        if let Some(error) = encoded.error() {
+            return Err(LeaseError::Refused(match error {
+                Unwritable::Unencodable(error) => error.to_string(),
+                Unwritable::Unordered => "the key does not compare equal to itself".to_owned(),
+            }));
+        }
+        let (reply, result) = oneshot::channel();
+        let claim = ClaimGuard {
+            port: self.clone(),
+            id,
+        };
+        // If the task has ended, the reply sender is dropped.
+        let _ = self
+            .inputs
+            .send(Input::Acquire(request, encoded.encoded_len(), reply));
+        let grant = result.await.map_err(|_| stopped(Stopped::ShutDown))??;
+        Ok(grant.map(|grant| (grant, claim)))
+    }
+}
+
+/// Releases a lease, or withdraws a request, when it is dropped.
+pub(super) struct ClaimGuard {
+    port: Arc<Port>,
+    id: ClaimId,
+}
+
+impl ClaimGuard {
+    pub(super) fn is_session_valid(&self) -> bool {
+        let deadline = *self.port.deadline.lock().ignore_poison();
+        !now(&*self.port.runtime).has_reached(deadline)
+    }
+}
+
+impl Drop for ClaimGuard {
+    fn drop(&mut self) {
+        let _ = self.port.inputs.send(Input::Release(self.id));
+    }
+}
+
+fn now(runtime: &dyn Runtime) -> Moment {
+    Moment {
+        monotonic: runtime.now(),
+        wall: runtime.wall(),
+    }
+}
+
+fn stopped(why: Stopped) -> LeaseError {
+    LeaseError::Command(Box::new(CommandError::Stopped { command: (), why }))
+}
+
+struct Driver<K: Key, V: Value> {
+    tasks: Tasks,
+    table: Writer<TypedLeases<K, V>>,
+    client: Client,
+    deadline: Arc<Mutex<Moment>>,
+    requests: BTreeMap<ClaimId, Reply>,
+    leases: BTreeMap<ClaimId, (watch::Sender<State>, u64, Span)>,
+    /// The error for requests that fail.
+    error: LeaseError,
+}
+
+/// Awaits `future` if there is one, and otherwise never completes.
+async fn optional<F: Future>(future: Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}
+
+impl<K: Key, V: Value> Driver<K, V> {
+    async fn run(
+        mut self,
+        mut inputs: mpsc::UnboundedReceiver<Input>,
+        stopping: CancellationToken,
+    ) {
+        let runtime = self.tasks.runtime().clone();
+        let mut timer = Timer::new(runtime.clone());
+        let mut updated = self.table.when().updated();
+        let mut command = None;
+        let mut closed: Option<Stopped> = None;
+        loop {
+            let view = self.table.view();
+            // Safety: an expiry is timed from a moment after the renewal was observed.
+            let moment = now(&*runtime);
+            self.client.observe(moment, view.table());
+            drop(view);
+            self.deliver_events(closed.is_some());
+            if self.client.is_finished() {
+                break;
+            }
+            if let Some(operation) = self
+                .client
+                .poll_command(moment, self.table.status().is_leader())
+            {
+                command = Some(self.submit(&operation));
+            }
+            let timeout = self
+                .client
+                .poll_timeout(moment.monotonic)
+                .map(|at| (at, "leases"));
+            let is_open = closed.is_none();
+            let why = crate::select! {
+                result = optional(command.as_mut()) => {
+                    command = None;
+                    let reply = result.map_err(|error| self.failed(error)).ok();
+                    self.client.completed(now(&*runtime), reply);
+                    None
+                },
+                () = optional(is_open.then(|| stopping.cancelled())) => Some(Stopped::ShutDown),
+                input = optional(is_open.then(|| inputs.recv())) => match input {
+                    Some(input) => {
+                        self.handle(input);
+                        while let Ok(input) = inputs.try_recv() {
+                            self.handle(input);
+                        }
+                        None
+                    }
+                    None => Some(Stopped::Left),
+                },
+                update = optional(is_open.then_some(&mut updated)) => update.err(),
+                _ = timer.until(timeout) => None,
+            };
+            if let Some(why) = why {
+                self.error = stopped(why.clone());
+                closed = Some(why);
+                self.client.close();
+            }
+        }
+        // A group that has stopped while the node is running still has an error to report.
+        let is_reportable = |why: &Stopped| !matches!(why, Stopped::ShutDown);
+        if let Some(why) = closed.filter(is_reportable) {
+            let tasks = self.tasks.clone();
+            drop(self);
+            tasks.spawn("stopped leases", async move {
+                while let Some(Some(input)) = stopping.run_until_cancelled(inputs.recv()).await {
+                    if let Input::Acquire(_, _, reply) = input {
+                        let _ = reply.send(Err(stopped(why.clone())));
+                    }
+                }
+            });
+        }
+    }
+
+    fn handle(&mut self, input: Input) {
+        match input {
+            Input::Acquire(request, len, reply) => {
+                self.requests.insert(request.id, reply);
+                self.client.acquire(request, len);
+            }
+            Input::Release(claim) => {
+                self.requests.remove(&claim);
+                if let Some((_, _, span)) = self.leases.get_mut(&claim) {
+                    span.end(Outcome::Ok);
+                }
+                self.client.release(claim);
+            }
+        }
+    }
+
+    fn submit(
+        &self,
+        operation: &LeaseOperation,
+    ) -> BoxFuture<'static, Result<UpdateReply, LeaseError>> {
+        let table = self.table.clone();
+        if matches!(operation, LeaseOperation::Expire(_)) {
+            observer::report(observer::Event::LeaseExpired(table.id()));
+            tracing::info!(leases = %table.id().label(), "expiring the leases of an unresponsive node");
+        }
+        let mut batch = table.batch();
+        let reply = batch.push::<UpdateReply>(operation);
+        Box::pin(async move {
+            let decoded = table.commit(batch).await?.output.get(&reply);
+            decoded.map_err(|error| LeaseError::Command(Box::new(CommandError::Undecodable(error))))
+        })
+    }
+
+    fn failed(&mut self, error: LeaseError) {
+        tracing::debug!(leases = %self.table.id().label(), %error, "lease command failed");
+        self.error = error;
+    }
+
+    fn deliver_events(&mut self, is_closing: bool) {
+        let mut replies = Vec::new();
+        while let Some(event) = self.client.poll_event() {
+            match event {
+                Event::Granted(claim, token) => {
+                    let (sender, state) = watch::channel(State::Held);
+                    let span = Span::start(Activity::Lease(self.table.id()));
+                    self.leases.insert(claim, (sender, token, span));
+                    replies.push((claim, Ok(Some(Grant { token, state }))));
+                }
+                Event::Denied(claim) => replies.push((claim, Ok(None))),
+                Event::Failed(claim) => replies.push((claim, Err(self.error.clone()))),
+                Event::Released(claim) => {
+                    if let Some((state, ..)) = self.leases.remove(&claim) {
+                        state.send_replace(State::Released);
+                    }
+                }
+                Event::Lost(claim) => {
+                    let Some((state, token, mut span)) = self.leases.remove(&claim) else {
+                        continue;
+                    };
+                    state.send_replace(State::Lost);
+                    if is_closing {
+                        span.end(Outcome::Ok);
+                    } else {
+                        span.end(Outcome::Failed(&"lost"));
+                        let leases = self.table.id().label();
+                        warn_limited!(self.tasks, %leases, token, "lease lost");
+                    }
+                }
+            }
+        }
+        // A new deadline must not revive a lost lease, and a new lease requires the new deadline.
+        *self.deadline.lock().ignore_poison() = self.client.deadline();
+        for (claim, result) in replies {
+            // If the waiter has been dropped, its release is already queued.
+            if let Some(reply) = self.requests.remove(&claim) {
+                let _ = reply.send(result);
+            }
+        }
+    }
+}
+
+/// Nothing renews the leases once the task has ended.
+impl<K: Key, V: Value> Drop for Driver<K, V> {
+    fn drop(&mut self) {
+        for (state, ..) in self.leases.values() {
+            state.send_replace(State::Lost);
+        }
+    }
+}

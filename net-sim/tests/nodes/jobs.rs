@@ -1,0 +1,212 @@
+//! Jobs go to free workers, and each ends in a callback.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::SinkExt;
+use smalti_core::Network;
+use smalti_core::functions::{CallError, CallerBuilder, Dispatcher, Never};
+use smalti_sim::{AppResult, Simulation, sleep};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A job takes as many seconds as its value.
+type Jobs = Dispatcher<u32, u32, Never>;
+
+#[derive(Default)]
+struct Log {
+    started: Vec<(&'static str, u32)>,
+    completed: usize,
+    done: usize,
+    failed: Vec<(u32, CallError<Never>)>,
+}
+
+type Shared = Arc<Mutex<Log>>;
+
+/// Runs one job at a time, from `starts` until `stops`.
+async fn work(
+    network: Network,
+    name: &'static str,
+    log: Shared,
+    (starts, stops): (u32, u32),
+) -> AppResult {
+    sleep(starts * SECOND).await;
+    let handler = network.functions().handler::<u32, u32, Never>("work");
+    let _handler = handler.with_max_concurrent(1).serve(move |seconds, _| {
+        let log = log.clone();
+        log.lock().unwrap().started.push((name, seconds));
+        async move {
+            sleep(seconds * SECOND).await;
+            log.lock().unwrap().completed += 1;
+            Ok(seconds)
+        }
+    })?;
+    sleep(stops * SECOND + SECOND / 2).await;
+    network.shutdown().await;
+    Ok(())
+}
+
+const ALWAYS: (u32, u32) = (0, 1_000);
+
+/// Runs `boss` from the fifth second on, with one worker for each of `lives`.
+fn cluster<F: Future<Output = AppResult> + 'static>(
+    lives: &[(u32, u32)],
+    configure: fn(CallerBuilder<u32, u32, Never>) -> CallerBuilder<u32, u32, Never>,
+    boss: impl Fn(Network, Jobs) -> F + Copy + 'static,
+) -> (Simulation, Shared) {
+    let log = Shared::default();
+    let shared = log.clone();
+    let mut simulation = Simulation::new(0)
+        .without_tokio_timers()
+        .host("boss", move |network| {
+            let (done, failed) = (shared.clone(), shared.clone());
+            let jobs = configure(network.functions().caller("work")).dispatcher();
+            let jobs = jobs.on_done(move |_| done.lock().unwrap().done += 1);
+            let jobs =
+                jobs.on_failed(move |job, error| failed.lock().unwrap().failed.push((job, error)));
+            async move {
+                sleep(5 * SECOND).await;
+                boss(network, jobs.build()).await
+            }
+        });
+    for (name, &life) in ["a", "b", "c", "d", "e", "f"].into_iter().zip(lives) {
+        let log = log.clone();
+        simulation =
+            simulation.service(name, move |network| work(network, name, log.clone(), life));
+    }
+    (simulation, log)
+}
+
+async fn submit(mut jobs: Jobs, all: impl IntoIterator<Item = u32>) -> AppResult {
+    for job in all {
+        jobs.send(job).await?;
+    }
+    Ok(jobs.close().await?)
+}
+
+#[test]
+fn short_jobs_do_not_wait_behind_a_long_one() {
+    let (simulation, log) = cluster(
+        &[ALWAYS; 3],
+        |it| it,
+        |_, jobs| submit(jobs, [20].into_iter().chain([1; 30])),
+    );
+    let report = simulation.run().unwrap();
+    assert!(report.time < (26 * SECOND).into(), "{}", report.time);
+    assert_eq!(log.lock().unwrap().done, 31);
+}
+
+#[test]
+fn new_workers_take_the_waiting_jobs() {
+    let lives = [0, 6, 6, 6, 6, 6].map(|starts| (starts, 1_000));
+    let (simulation, _) = cluster(&lives, |it| it, |_, jobs| submit(jobs, [2; 60]));
+    let report = simulation.run().unwrap();
+    assert!(report.time < (30 * SECOND).into(), "{}", report.time);
+}
+
+#[test]
+fn a_stopping_worker_finishes_its_job_and_loses_none() {
+    for seconds in [1, 8] {
+        let (simulation, log) = cluster(
+            &[(0, 6), ALWAYS, ALWAYS],
+            |it| it,
+            move |_, jobs| submit(jobs, [seconds; 9]),
+        );
+        simulation.run().unwrap();
+        let log = log.lock().unwrap();
+        assert_eq!(
+            (log.started.len(), log.completed, log.done),
+            (9, 9, 9),
+            "{:?}",
+            log.failed
+        );
+    }
+}
+
+#[test]
+fn a_stopping_dispatcher_returns_the_jobs_that_have_not_started() {
+    let (simulation, log) = cluster(
+        &[ALWAYS; 3],
+        |it| it,
+        async |network, mut jobs| {
+            for _ in 0..60 {
+                jobs.send(2).await?;
+            }
+            sleep(SECOND).await;
+            network.shutdown().await;
+            assert!(jobs.send(1).await.is_err());
+            Ok(())
+        },
+    );
+    simulation.run().unwrap();
+    let log = log.lock().unwrap();
+    assert_eq!((log.started.len(), log.done), (3, 3));
+    assert_eq!(log.failed, vec![(2, CallError::ShuttingDown); 57]);
+}
+
+#[test]
+fn dropping_a_dispatcher_cancels_its_waiting_jobs() {
+    let (simulation, log) = cluster(
+        &[(8, 1_000)],
+        |it| it,
+        async |_, mut jobs| {
+            jobs.send(7).await?;
+            drop(jobs);
+            sleep(10 * SECOND).await;
+            Ok(())
+        },
+    );
+    simulation.run().unwrap();
+    let log = log.lock().unwrap();
+    assert_eq!(
+        (log.started.len(), &log.failed[..]),
+        (0, &[(7, CallError::Cancelled)][..])
+    );
+}
+
+#[test]
+fn a_job_that_hangs_times_out() {
+    let (simulation, log) = cluster(
+        &[ALWAYS],
+        |it| it.with_timeout(10 * SECOND),
+        |_, jobs| submit(jobs, [999]),
+    );
+    simulation.run().unwrap();
+    assert_eq!(log.lock().unwrap().failed, [(999, CallError::TimedOut)]);
+}
+
+#[test]
+fn a_job_that_crashes_its_workers_fails_after_five_attempts() {
+    let (simulation, log) = cluster(&[ALWAYS; 3], CallerBuilder::idempotent, |_, jobs| {
+        submit(jobs, [13, 1, 1, 1])
+    });
+    let shared = log.clone();
+    let simulation = simulation.script(move |control| {
+        let log = shared.clone();
+        async move {
+            for attempt in 0..5 {
+                let victim = || {
+                    log.lock()
+                        .unwrap()
+                        .started
+                        .iter()
+                        .filter(|it| it.1 == 13)
+                        .nth(attempt)
+                        .copied()
+                };
+                control.wait_until(|| victim().is_some()).await;
+                let (host, _) = victim().unwrap();
+                control.crash(host);
+                control.sleep(SECOND / 2).await;
+                control.restart(host);
+            }
+        }
+    });
+    simulation.run().unwrap();
+    let log = log.lock().unwrap();
+    assert_eq!(
+        (log.done, &log.failed[..]),
+        (3, &[(13, CallError::Unknown)][..])
+    );
+}
