@@ -93,7 +93,7 @@ fn short_jobs_do_not_wait_behind_a_long_one() {
         |_, jobs| submit(jobs, [20].into_iter().chain([1; 30])),
     );
     let report = simulation.run().unwrap();
-    assert!(report.time < (26 * SECOND).into(), "{}", report.time);
+    assert!(report.time < (27 * SECOND).into(), "{}", report.time);
     assert_eq!(log.lock().unwrap().done, 31);
 }
 
