@@ -54,7 +54,11 @@ fn beating(seed: u64, nats: &[Option<Nat>], heard: &Heard) -> Simulation {
             let heard = heard.clone();
             async move {
                 let producer = network.streams().produce::<Beat>();
-                let mut consumer = network.streams().consume::<Beat>();
+                let mut consumer = network
+                    .streams()
+                    .consumer::<Beat>()
+                    .exclude_local()
+                    .build()?;
                 let clock = network.clock();
                 loop {
                     // Nobody may be there yet.

@@ -1,7 +1,7 @@
 //! The failure detector of a node, as a sans-IO state machine.
 //!
 //! The detector samples the packet counters of the connections to each watched peer twice per
-//! heartbeat interval. Any received packet counts as a sign of life. A peer is *suspected* after 2.5
+//! heartbeat interval. Any received packet counts as a heartbeat. A peer is *suspected* after 2.5
 //! intervals without a packet, or after 2.5 times the longest gap of the last one to two minutes.
 //! The margin trades detection time for false alarms (Chen, Toueg and Aguilera, *On the Quality of
 //! Service of Failure Detectors*, 2002).
@@ -160,10 +160,16 @@ impl Detector {
             .retain(|_, it| it.is_watched() || now.since(it.unwatched_at) < RETENTION);
         self.suspects.retain(|peer| self.peers.contains_key(peer));
         let mut probes = Vec::new();
-        for (peer, state) in self.peers.iter_mut().filter(|(_, it)| it.is_watched()) {
+        for (peer, state) in &mut self.peers {
+            if !state.is_watched() && !self.suspects.contains(peer) {
+                continue;
+            }
             let Sample { received, rtt } = sample(peer);
             if state.record(now, received) {
                 self.suspects.remove(peer);
+                continue;
+            }
+            if !state.is_watched() {
                 continue;
             }
             state.gap = state.gap.saturating_add(1);

@@ -213,7 +213,8 @@ impl CollectionConfig {
     /// ```
     #[must_use]
     pub fn credentials(&self, id: impl Into<StoreId>, group: GroupId) -> GroupCredentials {
-        const KINDS: [&str; 6] = [
+        const KINDS: [&str; 7] = [
+            super::kinds::TypedLeases::<u8, u8>::KIND,
             Cell::<u8>::KIND,
             Map::<u8, u8>::KIND,
             Once::<u8>::KIND,

@@ -64,7 +64,7 @@ impl LeaseConfig {
     ///
     /// If all nodes have lost their state, tokens restart at the wall clock in microseconds. They
     /// can then be lower than before if a clock was ahead or has been set back. In that case, pass
-    /// a value above the highest token that the fenced storage system has seen.
+    /// a value above the highest token that the fenced storage system has seen. The maximum is 2^63.
     #[must_use]
     pub const fn with_min_token(mut self, token: u64) -> Self {
         self.min_token = token;

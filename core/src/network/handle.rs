@@ -505,11 +505,14 @@ impl Supervisor {
             known_peers.close();
         }
         let streams = self.until(at(5), "end of streams", self.streams.shut_down());
-        let calls = self.until(at(12), "end of calls", self.functions.drain());
+        let calls = async {
+            self.until(at(12), "end of calls", self.functions.drain())
+                .await;
+            self.functions.close();
+            self.until(after(1), "release of leases", self.leases.shut_down())
+                .await;
+        };
         futures_util::future::join(streams, calls).await;
-        self.functions.close();
-        self.until(after(1), "release of leases", self.leases.shut_down())
-            .await;
         self.until(
             at(10).max(after(1)),
             "end of groups",

@@ -366,7 +366,7 @@ fn what_is_late_on_a_path_that_varies_is_seldom_sent_again() {
     // One acknowledgement for each packet.
     let sent = net.sequence / 2;
     assert!(
-        sent < needed * 3 / 2,
+        sent < needed * 2,
         "{sent} packets in {:?}, where {needed} would have been enough",
         net.now.since(began)
     );

@@ -210,3 +210,48 @@ fn a_job_that_crashes_its_workers_fails_after_five_attempts() {
         (3, &[(13, CallError::Unknown)][..])
     );
 }
+
+#[test]
+fn a_crashed_worker_does_not_absorb_a_burst() {
+    let (simulation, log) = cluster(
+        &[ALWAYS; 3],
+        |it| it,
+        async |_, mut jobs| {
+            for _ in 0..3 {
+                jobs.send(0).await?;
+            }
+            sleep(2 * SECOND).await;
+            submit(jobs, [0; 90]).await
+        },
+    );
+    let simulation = simulation.script(async |control| {
+        control.sleep(SECOND * 13 / 2).await;
+        control.crash("b");
+    });
+    simulation.run().unwrap();
+    assert!(log.lock().unwrap().done >= 91);
+}
+
+#[test]
+fn a_worker_is_used_again_soon_after_a_short_outage() {
+    for host in ["a", "b"] {
+        let (simulation, log) = cluster(&[ALWAYS; 2], CallerBuilder::idempotent, |_, jobs| {
+            submit(jobs, [30].into_iter().chain([1; 10]))
+        });
+        let simulation = simulation.script(move |control| {
+            let log = log.clone();
+            async move {
+                control.sleep(7 * SECOND).await;
+                control.partition(host, "boss");
+                control.sleep(2 * SECOND).await;
+                control.repair_all();
+                control
+                    .eventually(15 * SECOND, "the short jobs end", || {
+                        log.lock().unwrap().done == 10
+                    })
+                    .await;
+            }
+        });
+        simulation.run().unwrap();
+    }
+}

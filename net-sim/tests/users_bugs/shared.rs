@@ -140,12 +140,13 @@ async fn works(network: Network, name: &'static str) -> AppResult {
     let jobs = Map::<u32, String>::builder(&network, ID)
         .online_writer()
         .await?;
+    let mut pace = tokio::time::interval(PAUSE);
     for job in 0..20 {
+        pace.tick().await;
         if operation_enabled(format_args!("look at job {job}")) && !jobs.contains_key(&job) {
             let other = jobs.insert(job, name.to_owned()).await?.output;
             assert!(other.is_none(), "two do the same job");
         }
-        sleep(PAUSE).await;
     }
     Ok(())
 }

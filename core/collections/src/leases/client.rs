@@ -97,6 +97,8 @@ pub struct Client {
     renew_at: Instant,
     /// No update is sent before this time, because the previous one has failed.
     retry_at: Instant,
+    /// Whether the previous update has failed.
+    has_failed: bool,
     is_closed: bool,
     expiry: Expiry,
     events: VecDeque<Event>,
@@ -129,6 +131,7 @@ impl Client {
             deadline: Moment::default(),
             renew_at: Instant::ZERO,
             retry_at: Instant::ZERO,
+            has_failed: false,
             is_closed: false,
             expiry: Expiry::default(),
             events: VecDeque::new(),
@@ -251,6 +254,7 @@ impl Client {
         }
         self.events
             .extend(header.releases.iter().copied().map(Event::Released));
+        self.has_failed = reply.is_none();
         let Some(reply) = reply else {
             return self.failed(now.monotonic, header, requests);
         };
@@ -341,7 +345,9 @@ impl Client {
             releases: releases.take(RELEASES_MAX).collect(),
         };
         let (mut requests, mut bytes) = (Vec::new(), 0);
-        while let Some(next) = self.unsent.first_entry() {
+        // Liveness: requests that the group rejects must not fail every renewal.
+        let is_renewal_only = self.has_failed && opens.is_none();
+        while let Some(next) = self.unsent.first_entry().filter(|_| !is_renewal_only) {
             bytes += next.get().1;
             if bytes > REQUEST_BYTES_MAX
                 && !requests.is_empty()

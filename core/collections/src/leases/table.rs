@@ -15,6 +15,9 @@ use crate::history::Noted;
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, QueueChange};
 
+/// The highest minimum that a writer can set, which leaves enough tokens for any workload.
+const MIN_TOKEN_MAX: u64 = 1 << 63;
+
 /// A random identifier, which a client never uses for a second session.
 pub(super) type SessionId = u64;
 
@@ -226,7 +229,9 @@ impl LeaseTable {
         for claim in header.releases {
             self.release(id, claim, changes);
         }
-        self.last_token = self.last_token.max(header.min_token.saturating_sub(1));
+        self.last_token = self
+            .last_token
+            .max(header.min_token.clamp(1, MIN_TOKEN_MAX) - 1);
         let mut denied = Vec::new();
         for request in requests {
             match request.may_wait || !self.queues.contains_key(&request.key) {
@@ -250,10 +255,7 @@ impl LeaseTable {
         else {
             return;
         };
-        // Only a writer that sends an absurd minimum can exhaust the tokens.
-        let Some(token) = self.last_token.checked_add(1) else {
-            return;
-        };
+        let token = self.last_token.saturating_add(1);
         self.last_token = token;
         owner.claims.insert(id, (key.clone(), token));
         let queue = Arc::make_mut(self.queues.entry(key.clone()).or_default());

@@ -247,3 +247,15 @@ fn a_waiter_queues_again_after_its_session_has_expired() {
     assert!(it.table.sessions.is_empty());
     assert!(token(&it.run(1)).is_some());
 }
+
+#[test]
+fn a_renewal_follows_a_failed_update_without_further_requests() {
+    let mut it = Cluster::new(None);
+    it.lock(0, 0).unwrap();
+    it.request(0, 1, 1, 1);
+    it.command(0).unwrap();
+    it.clients[0].completed(it.now, None);
+    it.request(0, 2, 2, 1);
+    it.advance(TTL / 2);
+    assert!(matches!(it.command(0), Some(LeaseOperation::Update(it)) if it.requests.is_empty()));
+}

@@ -14,6 +14,10 @@ use super::{CallRefusal, Key, Repeats};
 pub(super) const PAUSE: Backoff =
     Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1));
 
+/// The maximum number of running calls of one caller or dispatcher. A connection has a limited number
+/// of streams, so the calls of a slow function would otherwise block those of other functions.
+pub const RUNNING_MAX: usize = 1_024;
+
 /// The reason why a call or a job has ended without an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
@@ -48,6 +52,8 @@ pub struct Attempt {
     pub may_wait: bool,
     /// The first attempt at this handler, if a call with an idempotency key is repeated.
     pub first: Option<(Incarnation, Instant)>,
+    /// Whether a routing key has selected the handler. An error may then be specific to that key.
+    pub is_routed: bool,
     /// The time by which the connection must be established.
     pub connect_by: Instant,
     /// The deadline of the call.
@@ -237,7 +243,11 @@ impl Router {
             peer,
             number: self.attempts,
             may_wait,
-            first: self.first.map(|(_, first)| first),
+            first: self
+                .first
+                .map(|(_, first)| first)
+                .or_else(|| pool.pinned(&key?)?.1),
+            is_routed: self.options.route.is_some(),
             connect_by: if has_others {
                 now + deadline.since(now) / 2
             } else {
@@ -268,15 +278,15 @@ impl Router {
         if let Some(route) = route {
             // Safety: only the handler of an earlier call with this key knows the outcome. Hashing
             // alone would move the key if a handler joins, or is ejected or suspected.
-            let pinned = key.and_then(|key| pool.pinned(&key)).filter(|peer| {
+            let pinned = key.and_then(|key| pool.pinned(&key)).filter(|(peer, _)| {
                 candidates.handlers.contains(peer)
                     && !self.excluded.contains(peer)
                     && !mutant!(pool, KeyNotPinned)
             });
-            let peer = pinned.or_else(|| rendezvous(route, &peers))?;
+            let (peer, first) = pinned.or_else(|| Some((rendezvous(route, &peers)?, None)))?;
             if let Some(key) = key {
                 self.has_pinned |= pinned.is_none();
-                pool.pin(key, peer);
+                pool.pin(key, peer, first);
             }
             return (!self.overflowing.contains(&peer)).then_some((peer, true));
         }
@@ -296,6 +306,10 @@ impl Router {
     /// Handles the end of `attempt` without an answer.
     pub fn report(&mut self, now: Instant, pool: &mut Pool, attempt: &Attempt, setback: Setback) {
         let (peer, is_repeated) = (attempt.peer, self.first.is_some());
+        if let (Some(key), None, Setback::Refused(_)) = (self.options.key, attempt.first, &setback)
+        {
+            pool.pin(key, peer, None);
+        }
         match setback {
             Setback::TimedOut => self.end_with(Failure::TimedOut),
             Setback::Unauthorized if is_repeated => self.end_with(Failure::HandlerTicketExpired),
@@ -305,7 +319,8 @@ impl Router {
                 self.must_pause = true;
             }
             // The handler cannot tell what became of the first attempt.
-            Setback::Refused(_) if is_repeated => self.end_with(Failure::Unknown),
+            Setback::Refused(_) if is_repeated => self.is_over = true,
+            Setback::Refused(CallRefusal::Forgotten) => self.end_with(Failure::Unknown),
             Setback::Unreachable => self.exclude(peer),
             Setback::Refused(CallRefusal::Busy) => {
                 pool.mark_full(now, peer);

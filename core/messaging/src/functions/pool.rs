@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 #[cfg(feature = "testing")]
 use smalti_base::Mutant;
 use smalti_base::backoff::Backoff;
-use smalti_base::id::{Digest, PeerId};
+use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
@@ -83,7 +83,7 @@ struct Handler {
     results: u64,
     failures: u64,
     consecutive_failures: u32,
-    /// The number of ejections since the last success.
+    /// The number of ejections since the failure rate was last low.
     ejections: u32,
     ejected_until: Instant,
     full_until: Instant,
@@ -112,19 +112,23 @@ impl Handler {
         }
         self.results += 1;
         self.failures += u64::from(has_failed);
-        match has_failed {
-            true => self.consecutive_failures = self.consecutive_failures.saturating_add(1),
-            false => (self.consecutive_failures, self.ejections) = (0, 0),
+        self.consecutive_failures =
+            self.consecutive_failures.saturating_add(1) * u32::from(has_failed);
+        if !has_failed && self.failures * 8 < self.results {
+            self.ejections = 0;
         }
     }
 }
+
+/// The handler of an idempotency key, and the run of its node and the time of the first attempt.
+type Pin = (PeerId, Option<(Incarnation, Instant)>);
 
 /// The state that all callers and dispatchers of one function on a node share.
 #[derive(Debug)]
 pub struct Pool {
     handlers: BTreeMap<PeerId, Handler>,
     /// The handler of each recent idempotency key, in two generations of which the first is newer.
-    pins: [BTreeMap<Key, PeerId>; 2],
+    pins: [BTreeMap<Key, Pin>; 2],
     retry_budget: u32,
     pruned_at: Instant,
     rng: ChaCha8Rng,
@@ -175,23 +179,30 @@ impl Pool {
         }
     }
 
-    /// Returns whether the run of failures of `peer` has a probability below 1 in 8,192 at the
-    /// failure rate of the other handlers. Errors that all handlers return thus eject none of them.
+    /// Compares `peer` with the other handlers, so that errors which all return eject none of them.
+    ///
+    /// An outlier has a run of failures whose probability is below 1 in 8,192 at the others' failure
+    /// rate, or a failure rate that exceeds twice the others' by 30 percentage points.
     fn is_outlier(&self, peer: &PeerId) -> bool {
-        let run = self
-            .handlers
-            .get(peer)
-            .map_or(0, |it| it.consecutive_failures);
+        let Some(own) = self.handlers.get(peer) else {
+            return false;
+        };
         let others = || {
             self.handlers
                 .iter()
                 .filter(|(id, _)| *id != peer)
                 .map(|(_, it)| it)
         };
-        let failures: u64 = others().map(|it| it.failures).sum();
+        let failures = match mutant!(self, SharedFailureEjects) {
+            true => 0,
+            false => others().map(|it| it.failures).sum::<u64>(),
+        };
         let results = others().map(|it| it.results).sum::<u64>().max(1);
+        let run = own.consecutive_failures;
         let probability = (0..run.min(256)).fold(1_u64 << 32, |it, _| it * failures / results);
-        run >= FAILURES_MIN && (probability < 1 << 19 || mutant!(self, SharedFailureEjects))
+        let has_high_rate = own.results >= RESULTS_MAX / 4
+            && own.failures * 100 / own.results >= 30 + failures * 200 / results;
+        (run >= FAILURES_MIN && probability < 1 << 19) || has_high_rate
     }
 
     /// Returns the suspected handlers that should be dialled, to find out if they have recovered.
@@ -234,11 +245,11 @@ impl Pool {
         all.filter(|it| Some(rank(it)) == best).copied().collect()
     }
 
-    /// Returns the next time at which an ejection ends.
+    /// Returns the next time at which an ejection ends or a recheck is due.
     pub(super) fn next_return(&self, now: Instant) -> Option<Instant> {
         self.handlers
             .values()
-            .map(|it| it.ejected_until)
+            .flat_map(|it| [it.ejected_until, it.recheck_at])
             .filter(|at| *at > now)
             .min()
     }
@@ -288,15 +299,19 @@ impl Pool {
             .is_some_and(|it| it.full_until > now)
     }
 
-    pub(super) fn pinned(&self, key: &Key) -> Option<PeerId> {
+    pub(super) fn pinned(&self, key: &Key) -> Option<Pin> {
         self.pins.iter().find_map(|pins| pins.get(key)).copied()
     }
 
-    pub(super) fn pin(&mut self, key: Key, peer: PeerId) {
+    /// Records the handler of an idempotency key, and the first attempt that it may have started.
+    ///
+    /// Safety: a later call with the key names that attempt. A handler that has restarted or has
+    /// evicted the outcome then refuses the call instead of running it again.
+    pub fn pin(&mut self, key: Key, peer: PeerId, first: Option<(Incarnation, Instant)>) {
         if self.pins[0].len() >= PINS_MAX / 2 {
             self.pins[1] = std::mem::take(&mut self.pins[0]);
         }
-        self.pins[0].insert(key, peer);
+        self.pins[0].insert(key, (peer, first));
     }
 
     /// Credits one call to the retry budget.

@@ -1,7 +1,7 @@
 //! The state machine of a dispatcher, which assigns jobs to workers with a free slot.
 //!
-//! A job never queues at a worker. If all workers are full, the scheduler *reserves* the next free
-//! slot of each, and selects the job only when a reservation is granted (the late binding of
+//! A job never queues at a worker. The scheduler *reserves* the next free slot of each worker that is
+//! new or full, and selects the job only when a reservation is granted (the late binding of
 //! Ousterhout et al., *Sparrow*, 2013). A worker grants reservations in FIFO order, so several
 //! dispatchers share it fairly.
 
@@ -12,8 +12,12 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::CallRefusal;
-use super::call::{Attempt, Failure, PAUSE, Redirect, Setback};
+use super::call::{Attempt, Failure, PAUSE, RUNNING_MAX, Redirect, Setback};
 use super::pool::{Candidates, Pool};
+
+/// The time for which a share of the jobs is held back for a new worker that has not answered yet.
+/// Otherwise the nearest worker would take all jobs of the first burst.
+const FIRST_ANSWER: Duration = Duration::from_millis(250);
 
 /// Identifies a job. Older jobs have lower identifiers and start first.
 pub type JobId = u64;
@@ -52,32 +56,25 @@ struct Job {
     loss: Option<Failure>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Reservation {
+    #[default]
     None,
     Requested,
     Granted,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Worker {
-    /// The estimated number of free slots, which is unlimited until the worker first refuses a job.
+    /// The estimated number of free slots. It starts at zero, because a worker that has crashed
+    /// refuses nothing and would otherwise receive all jobs.
     credit: u32,
     reservation: Reservation,
+    /// The end of the [`FIRST_ANSWER`] period, unless the worker has answered.
+    awaited_until: Instant,
     /// The number of consecutive setbacks.
     setbacks: u32,
     paused_until: Instant,
-}
-
-impl Default for Worker {
-    fn default() -> Self {
-        Self {
-            credit: u32::MAX,
-            reservation: Reservation::None,
-            setbacks: 0,
-            paused_until: Instant::ZERO,
-        }
-    }
 }
 
 impl Worker {
@@ -154,6 +151,7 @@ impl Scheduler {
     /// Handles the result of a reservation: the number of further free slots, or a setback.
     pub fn reserved(&mut self, now: Instant, peer: PeerId, result: Result<u32, Setback>) {
         let worker = self.workers.entry(peer).or_default();
+        worker.awaited_until = Instant::ZERO;
         match result {
             Ok(spare) => (worker.reservation, worker.credit) = (Reservation::Granted, spare),
             Err(setback) => {
@@ -274,15 +272,30 @@ impl Scheduler {
         std::mem::take(&mut self.actions)
     }
 
-    /// Starts jobs until no worker has a free slot, and then reserves a slot at each worker.
+    /// Starts jobs until no worker has a free slot, and reserves a slot at each worker without credit.
     fn assign(&mut self, now: Instant, pool: &mut Pool, candidates: &Candidates<'_>) {
         let mut peers = pool.healthiest(now, candidates, &BTreeSet::new());
-        peers.retain(|peer| self.workers.entry(*peer).or_default().paused_until <= now);
-        while let Some((_, job)) = self.pending.first_key_value() {
+        let new = || Worker {
+            awaited_until: now + FIRST_ANSWER,
+            ..Worker::default()
+        };
+        peers.retain(|peer| self.workers.entry(*peer).or_insert_with(new).paused_until <= now);
+        let is_awaiting = peers
+            .iter()
+            .any(|peer| self.workers[peer].awaited_until > now);
+        let share = (self.pending.len() + self.running.len()).div_ceil(peers.len().max(1));
+        while let Some((_, job)) = self
+            .pending
+            .first_key_value()
+            .filter(|_| self.running.len() < RUNNING_MAX)
+        {
             let is_granted =
                 |peer: &&PeerId| self.workers[peer].reservation == Reservation::Granted;
             let granted = peers.iter().find(is_granted).copied();
-            let has_credit = |peer: &&PeerId| self.workers[peer].credit > 0;
+            let load = |peer: &PeerId| self.running.values().filter(|it| it.1 == *peer).count();
+            let has_credit = |peer: &&PeerId| {
+                self.workers[peer].credit > 0 && (!is_awaiting || load(peer) < share)
+            };
             let free: Vec<PeerId> = peers.iter().filter(has_credit).copied().collect();
             let Some(peer) = granted.or_else(|| pool.choose(now, &free, candidates)) else {
                 break;
@@ -293,6 +306,7 @@ impl Scheduler {
                 // Liveness: a job in the queue of a worker could wait while another worker is idle.
                 may_wait: mutant!(pool, JobSentToFullWorker),
                 first: None,
+                is_routed: false,
                 connect_by: job.deadline,
                 deadline: job.deadline,
                 redirect: Redirect::of(self.may_retry(pool, job.attempts + 1), pool),
@@ -308,9 +322,9 @@ impl Scheduler {
                 self.actions.push(Action::Start(id, attempt));
             }
         }
-        for peer in peers.into_iter().filter(|_| !self.pending.is_empty()) {
+        for peer in peers {
             let worker = self.workers.entry(peer).or_default();
-            if worker.reservation == Reservation::None {
+            if worker.reservation == Reservation::None && worker.credit == 0 {
                 worker.reservation = Reservation::Requested;
                 self.actions.push(Action::Reserve(peer));
             }
@@ -325,7 +339,7 @@ impl Scheduler {
             let pauses = self
                 .workers
                 .values()
-                .map(|it| it.paused_until)
+                .flat_map(|it| [it.paused_until, it.awaited_until])
                 .filter(|at| *at > now);
             pauses
                 .chain(pool.next_return(now))

@@ -84,7 +84,8 @@ fn shares(pool: &mut Pool, fails: impl Fn(PeerId, u64) -> bool) -> [usize; 3] {
         } else {
             Health::Succeeded
         };
-        pool.end(now, peer, Duration::ZERO, health);
+        let latency = Duration::from_millis(if health == Health::Failed { 0 } else { 200 });
+        pool.end(now, peer, latency, health);
         shares[usize::from(peer.as_bytes()[0]) - 1] += 1;
     }
     shares
@@ -93,6 +94,14 @@ fn shares(pool: &mut Pool, fails: impl Fn(PeerId, u64) -> bool) -> [usize; 3] {
 fn ejects_an_outlier(mut pool: Pool) {
     let [failing, ..] = shares(&mut pool, |peer, _| peer == PEERS[0]);
     assert!((6..20).contains(&failing), "{failing}");
+}
+
+#[test]
+fn a_handler_that_fails_half_of_its_calls_is_ejected() {
+    let [flaky, ..] = shares(&mut pool(None), |peer, call| {
+        peer == PEERS[0] && call % 2 == 0
+    });
+    assert!(flaky < 60, "{flaky}");
 }
 
 fn tolerates_errors_of_all_handlers(mut pool: Pool) {
@@ -176,26 +185,50 @@ fn scheduler(is_idempotent: bool) -> Scheduler {
     })
 }
 
+/// Grants all requested reservations, and returns the actions that start or fail jobs.
+fn run(jobs: &mut Scheduler, pool: &mut Pool, workers: &[PeerId], spare: u32) -> Vec<Action> {
+    let mut actions = jobs.schedule(NOW, pool, &healthy(workers));
+    for action in actions.clone() {
+        if let Action::Reserve(worker) = action {
+            jobs.reserved(NOW, worker, Ok(spare));
+            actions.extend(jobs.schedule(NOW, pool, &healthy(workers)));
+        }
+    }
+    actions.retain(|it| matches!(it, Action::Start(..) | Action::Fail(..)));
+    actions
+}
+
 fn jobs_wait_at_the_dispatcher(mut pool: Pool) {
     let (mut jobs, workers) = (scheduler(false), healthy(&PEERS[..2]));
-    let job = jobs.submit(NOW);
-    for _ in 0..2 {
-        let actions = jobs.schedule(NOW, &mut pool, &workers);
-        assert!(matches!(actions[..], [Action::Start(_, attempt)] if !attempt.may_wait));
-        jobs.report(NOW, &pool, job, BUSY);
-    }
+    jobs.submit(NOW);
     assert_eq!(
         jobs.schedule(NOW, &mut pool, &workers),
         [PEERS[0], PEERS[1]].map(Action::Reserve)
     );
     jobs.reserved(NOW, PEERS[1], Ok(0));
     let actions = jobs.schedule(NOW, &mut pool, &workers);
-    assert!(matches!(actions[..], [Action::Start(_, attempt)] if attempt.peer == PEERS[1]));
+    assert!(matches!(actions[0], Action::Start(_, it) if it.peer == PEERS[1] && !it.may_wait));
     jobs.reserved(NOW, PEERS[0], Ok(0));
     assert_eq!(
         jobs.schedule(NOW, &mut pool, &workers),
         [Action::Release(PEERS[0])]
     );
+}
+
+#[test]
+fn the_first_burst_is_spread_over_the_workers() {
+    let mut jobs = scheduler(false);
+    for _ in 0..30 {
+        jobs.submit(NOW);
+    }
+    let actions = run(&mut jobs, &mut pool(None), &PEERS, 255);
+    let load = |peer| {
+        actions
+            .iter()
+            .filter(|it| matches!(it, Action::Start(_, it) if it.peer == peer))
+            .count()
+    };
+    assert_eq!(PEERS.map(load), [10; 3]);
 }
 
 /// Returns how often a job starts if each attempt loses its worker.
@@ -206,7 +239,7 @@ fn starts_of_a_poison_job(mut pool: Pool, is_idempotent: bool) -> usize {
     );
     let job = jobs.submit(NOW);
     let has_started = |_: &u32| {
-        let actions = jobs.schedule(NOW, &mut pool, &healthy(&peers));
+        let actions = run(&mut jobs, &mut pool, &peers, 0);
         jobs.report(NOW, &pool, job, LOST);
         actions != [Action::Fail(job, Failure::Unknown)]
     };
@@ -216,7 +249,7 @@ fn starts_of_a_poison_job(mut pool: Pool, is_idempotent: bool) -> usize {
 fn cancelling_fails_waiting_jobs(mut pool: Pool) {
     let mut jobs = scheduler(true);
     let running = jobs.submit(NOW);
-    jobs.schedule(NOW, &mut pool, &healthy(&PEERS));
+    run(&mut jobs, &mut pool, &PEERS, 0);
     let waiting = jobs.submit(NOW);
     jobs.cancel(Failure::Cancelled);
     assert_eq!(

@@ -8,9 +8,9 @@ use smalti_base::time::{Duration, Instant};
 use smalti_discovery::PeerInfo;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::functions::Described;
+use smalti_messaging::functions::call::RUNNING_MAX;
 use tokio::sync::Semaphore;
 
-use super::shared::RUNNING_MAX;
 use super::{Caller, Core, TIMEOUT};
 use crate::discovery::{PeerCondition, PeerPredicate};
 use crate::functions::{Functions, call};

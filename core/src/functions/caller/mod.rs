@@ -85,7 +85,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// logical request, and the same key to retry that request.
     ///
     /// A handler runs the function once for each key of this node, and returns the stored outcome to
-    /// retries for up to 120 s. It refuses a different request with the same key
+    /// retries for up to 120 s and 4,096 calls. It refuses a different request with the same key
     /// ([`KeyReused`](super::CallRefusal::KeyReused)).
     ///
     /// One call never runs twice. If its handler restarts or stays unreachable, it fails with

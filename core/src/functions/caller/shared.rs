@@ -20,10 +20,6 @@ use crate::observer::{Outcome, Span};
 use crate::task::stopped::Stopped;
 use crate::tickets::Gate;
 
-/// The maximum number of running calls of one caller. A connection has a limited number of streams,
-/// so the calls of a slow function would otherwise block those of all other functions.
-pub(super) const RUNNING_MAX: usize = 1_024;
-
 /// The part of a caller that does not depend on the function's types.
 pub(in crate::functions) struct Core {
     pub(in crate::functions) functions: Functions,
@@ -96,10 +92,8 @@ impl Core {
             rtt: &|peer| catalog.rtt(peer),
         };
         let (now, mut pool) = (self.now(), self.pool());
-        let (output, rechecks) = (
-            step(now, &mut pool, &candidates),
-            pool.take_rechecks(now, &candidates),
-        );
+        let rechecks = pool.take_rechecks(now, &candidates);
+        let output = step(now, &mut pool, &candidates);
         drop(pool);
         rechecks.into_iter().for_each(|peer| self.recheck(peer));
         output
@@ -168,11 +162,8 @@ impl Core {
         failure.into()
     }
 
-    /// Waits until fewer than [`RUNNING_MAX`] calls are running, or returns `None` at `deadline`.
-    pub(in crate::functions) async fn permit(
-        &self,
-        deadline: Instant,
-    ) -> Option<OwnedSemaphorePermit> {
+    /// Waits until fewer than the maximum number of calls are running, or returns `None` at `deadline`.
+    pub(super) async fn permit(&self, deadline: Instant) -> Option<OwnedSemaphorePermit> {
         if let Ok(permit) = self.running.clone().try_acquire_owned() {
             return Some(permit);
         }

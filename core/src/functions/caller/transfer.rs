@@ -45,7 +45,7 @@ pub(in crate::functions) struct Answered {
 
 impl Answered {
     /// Holds `permit` until the last reply has been read.
-    pub(in crate::functions) fn holding(mut self, permit: OwnedSemaphorePermit) -> Self {
+    pub(super) fn holding(mut self, permit: OwnedSemaphorePermit) -> Self {
         self.permit = Some(permit);
         self
     }
@@ -137,6 +137,10 @@ impl Running {
         // connects, or before a call with a key is repeated.
         let sending = while_admitted(core.gate.as_ref(), &attempt.peer, sending);
         let mut sent = sending.await.ok_or(Setback::Unauthorized)??;
+        if let (Some(key), None) = (key, attempt.first) {
+            core.pool()
+                .pin(key, attempt.peer, Some((sent.run(), self.begun)));
+        }
         let answer = core.answer(attempt.peer, &mut sent);
         match self.supervise(attempt.deadline, true, answer).await? {
             Ok(Answer::Refused(refusal)) => Err(Setback::Refused(refusal)),
@@ -218,9 +222,13 @@ impl Drop for Running {
     fn drop(&mut self) {
         let now = self.core.now();
         let latency = self.latency.unwrap_or_else(|| now.since(self.begun));
+        let health = match self.health {
+            Health::Failed if self.attempt.is_routed => Health::Unknown,
+            health => health,
+        };
         self.core
             .pool()
-            .end(now, self.attempt.peer, latency, self.health);
+            .end(now, self.attempt.peer, latency, health);
     }
 }
 

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::CallRefusal;
 use smalti_messaging::functions::call::{Attempt, Failure, Setback};
 use smalti_messaging::functions::scheduler::{Action, JobId, Scheduler, Settings};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -203,11 +202,7 @@ impl<Q: Datum, R: Datum, E: Datum> Driver<Q, R, E> {
         );
         self.tasks.spawn_until_done("job", async move {
             let mut span = Span::start(Activity::Call(core.function));
-            let sending = async {
-                let permit = core.permit(attempt.deadline).await;
-                let permit = permit.ok_or(Setback::Refused(CallRefusal::Busy))?;
-                Ok(running.send(slot, None, &request).await?.holding(permit))
-            };
+            let sending = running.send(slot, None, &request);
             let result = match core.functions.0.shutdown.run_until_cancelled(sending).await {
                 Some(Ok(answered)) => {
                     span.end(answered.outcome());

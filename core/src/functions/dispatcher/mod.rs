@@ -167,7 +167,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
 
 impl<Q: Datum, R: Datum, E: Datum + fmt::Debug> DispatcherBuilder<Q, R, E> {
     /// Sets the number of waiting and running jobs at which the sink applies backpressure. The
-    /// default is 256.
+    /// default is 256. At most 1,024 jobs of one dispatcher run at a time.
     pub const fn with_in_flight(mut self, jobs: usize) -> Self {
         self.in_flight = jobs;
         self
