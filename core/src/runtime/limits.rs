@@ -14,6 +14,11 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle time after which a connection sends a keep-alive packet.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The maximum time for which a closing endpoint waits for its connections to drain.
+///
+/// Draining takes three probe timeouts, which can be minutes if a paused peer has inflated the RTT.
+pub const CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
+
 /// The maximum number of open streams that each end of a connection may have started.
 pub const STREAMS_MAX: u32 = 4_096;
 

@@ -15,6 +15,7 @@ use rustls::time_provider::TimeProvider;
 use smalti_base::id::{Digest, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{Alpn, CloseCode};
+use smalti_core::runtime::limits::CLOSE_WAIT_MAX;
 use smalti_core::runtime::{BindError, BoxFuture, Connection, DialError, Endpoint, RelayPaths};
 use smalti_discovery::paths::is_made_up;
 
@@ -30,10 +31,6 @@ use super::ways::WaySocket;
 
 /// Connection ids have 8 bytes: enough that none is met twice, and short in every packet.
 const CONNECTION_ID_LEN: usize = 8;
-
-/// How long [`Endpoint::close`] waits for the connections to be wound up. The peers are told at once; what is
-/// waited for is that packets still on their way meet somebody.
-const CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// How often the machine's interfaces are looked at, where the socket is bound to all of them. It costs
 /// about 50 microseconds.

@@ -16,6 +16,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
+use smalti_core::runtime::limits::CLOSE_WAIT_MAX;
 use smalti_core::runtime::{ConnectionError, SendDatagramError, StreamError};
 
 use super::HANDSHAKE_TIMEOUT;
@@ -588,7 +589,7 @@ impl Endpoint {
             to: connection.remote,
             bytes: packet.encode(),
         };
-        let until = now + connection.draining_time();
+        let until = now + connection.draining_time().min(CLOSE_WAIT_MAX);
         connection.close(error);
         self.agenda.touch(handle);
         self.transmits.push_back(answer.clone());
