@@ -141,9 +141,11 @@ async fn works(network: Network, name: &'static str) -> AppResult {
         .online_writer()
         .await?;
     let mut pace = tokio::time::interval(PAUSE);
-    for job in 0..20 {
+    for attempt in 0..20 {
         pace.tick().await;
-        if operation_enabled(format_args!("look at job {job}")) && !jobs.contains_key(&job) {
+        if operation_enabled(format_args!("attempt {attempt}"))
+            && let Some(job) = (0..60).find(|job| !jobs.contains_key(job))
+        {
             let other = jobs.insert(job, name.to_owned()).await?.output;
             assert!(other.is_none(), "two do the same job");
         }
