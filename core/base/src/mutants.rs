@@ -10,7 +10,9 @@ macro_rules! mutant {
         let breaks = $config.mutant == Some($crate::Mutant::$rule);
         #[cfg(not(feature = "testing"))]
         let breaks = {
-            let _ = &$config;
+            // Marks the expression as used without borrowing it, which could conflict with a borrow
+            // of another field.
+            let _ = $config;
             false
         };
         breaks
